@@ -13,7 +13,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.clients.reading.listing import list_decisions
-from epochfence.clients.reading.sql_view import ViewPositions
+from epochfence.clients.reading.sql_view import SqlView
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings
@@ -139,7 +139,7 @@ def test_a_member_that_reads_again_from_its_positions_gets_nothing_that_it_had_r
                     if reading._ahead.result().records:
                         break
                     await reading.next()
-                await reading.read_from_positions()
+                await reading.seek_to_stored_offsets()
                 while not (found := (await reading.next()).decisions):
                     pass
                 assert found[0].decision.seq == 1
@@ -153,11 +153,11 @@ def test_a_rebalance_in_the_middle_of_a_batch_does_not_apply_it_twice(decided, e
     """The reader's thread asks for the positions, just after another process has applied the same decisions."""
     decided.send(40)
     batch = [found for found in list_decisions(decided.settings, decided.sandbox.bootstrap) if found.partition == 0]
-    ours, theirs = (ViewPositions(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
-    ours.create()
-    ours.positions([0])
-    theirs.positions([0])
-    require_gapless, rebalance = ours._require_gapless, threading.Thread(target=ours.positions, args=([0],))
+    ours, theirs = (SqlView(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
+    ours.create_table()
+    ours.load_offsets([0])
+    theirs.load_offsets([0])
+    require_gapless, rebalance = ours._require_gapless, threading.Thread(target=ours.load_offsets, args=([0],))
 
     def meanwhile(*arguments):
         require_gapless(*arguments)

@@ -121,7 +121,7 @@ def test_an_error_that_a_handler_catches_undoes_its_own_statement_alone(engine: 
 def test_only_the_first_batch_with_a_caught_error_is_handled_twice(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epochfence.clients.reading.decision_reader.BATCH_MAX", 2)
+    monkeypatch.setattr("epochfence.clients.reading.decision_reader.MAX_BATCH_SIZE", 2)
     called = []
 
     def counted(connection: Connection, found: CommittedDecision) -> None:

@@ -190,7 +190,7 @@ def test_a_process_that_is_killed_leaves_what_it_had_recorded_and_no_lock(databa
 def test_a_database_that_stays_away_is_told_in_one_line_without_what_was_written(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epochfence.clients.sql_transaction.PATIENCE_S", 0.1)
+    monkeypatch.setattr("epochfence.clients.sql_transaction.RETRY_TIMEOUT_S", 0.1)
     database = postgres.database()
     engine = create_engine(database)
     owner = SqlJournal(engine).starts(TOPIC, "gateway", "one")

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.clients import connect
 from epochfence.clients.connections import kafka as kafka_connection
-from epochfence.clients.reading.group_reading import SharedReading
+from epochfence.clients.reading.group_reading import KafkaGroupReader
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.kafka import producer as producer_module
 from epochfence.log.kafka import reconnect
@@ -209,7 +209,7 @@ def test_acknowledgements_go_on_after_any_error(sandbox: Sandbox, monkeypatch: p
 
 
 def test_an_error_that_stays_reaches_everybody_who_waits(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kafka_connection, "_GIVE_UP_S", 0.1)
+    monkeypatch.setattr(kafka_connection, "_POLL_FAILURE_TIMEOUT_S", 0.1)
     fail_polls(monkeypatch, lambda: RuntimeError("can't start new thread"))
 
     async def append() -> None:
@@ -265,7 +265,7 @@ def test_a_member_of_a_group_asks_again_where_it_begins(
     config = sharing_reader_config(settings_of(sandbox), sandbox.bootstrap, "view")
 
     async def read() -> None:
-        reading = SharedReading(config, sandbox.prefix + "decisions", lambda _: {0: 2}, OutputDecoder(NoLookup()))
+        reading = KafkaGroupReader(config, sandbox.prefix + "decisions", lambda _: {0: 2}, OutputDecoder(NoLookup()))
         try:
             async with asyncio.timeout(60):
                 while (await reading.next()).next_offsets.get(0) != 2:

@@ -64,13 +64,13 @@ def test_the_decisions_about_a_call_are_found_at_any_offset(fenced: Fenced, monk
                     break
             assert len(of_call) >= len(permits)
             for *before, newest in of_call.values():
-                assert connection._points.before(newest, lambda found: False) == before
-                assert connection._points.before(newest, lambda found: True) == before[:1]
+                assert connection._point_lookup.before(newest, lambda found: False) == before
+                assert connection._point_lookup.before(newest, lambda found: True) == before[:1]
                 assert await connection.decisions_before(newest, lambda found: False) == before
                 assert await connection.decisions_before(newest, lambda found: True) == before[:1]
             assert await connection.max_body_bytes() == fenced.settings.max_body_bytes
         async with connect(fenced.settings) as later:
-            later._points.before = None  # one read of each partition takes the place of all searches
+            later._point_lookup.before = None  # one read of each partition takes the place of all searches
             for *before, newest in (of_call[permit.call_id, permit.incarnation] for permit in permits[::3]):
                 assert await later.decisions_before(newest, lambda found: False) == before
 

@@ -18,7 +18,7 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            sealed, points, records = [], connection._points, connection._points._records
+            sealed, points, records = [], connection._point_lookup, connection._point_lookup._records
             async for batch in connection.read({}):
                 sealed += batch.decisions
                 if batch.caught_up:
@@ -53,8 +53,8 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            records = connection._points._records
-            connection._points._records = lambda *place: reads.append(place) or records(*place)
+            records = connection._point_lookup._records
+            connection._point_lookup._records = lambda *place: reads.append(place) or records(*place)
             assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
             assert len(reads) < 10
             with pytest.raises(LogError, match="is no ToolCall"):

@@ -350,7 +350,7 @@ async def read_one(connection: Any) -> None:
 
 
 async def look_up_a_schema(connection: Any) -> None:
-    await asyncio.to_thread(connection._lookup.by_fingerprint, b"unknown!")
+    await asyncio.to_thread(connection._schema_lookup.by_fingerprint, b"unknown!")
 
 
 async def begin_a_gateway(connection: Any) -> None:

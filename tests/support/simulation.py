@@ -17,7 +17,7 @@ def isolated_runner(
     """Replace the state of the real process, which simulated processes and consecutive runs would otherwise share."""
     with (
         mock.patch.object(os, "urandom", ids.randbytes),
-        mock.patch.object(planner_call, "ABANDONED", abandoned_rights),
+        mock.patch.object(planner_call, "ABANDONED_START_RIGHTS", abandoned_rights),
         asyncio.Runner(loop_factory=loop_factory) as runner,
     ):
         yield runner

@@ -126,7 +126,7 @@ def test_kept_records_leave_when_their_call_is_archived(path, tmp_path):
         with LogFile(path) as file:
             assert len(list(file.of_key("tool-calls", slow.input.partition, b"slow"))) == 1
             with pytest.raises(LogError, match="is archived, and this program has not read it"):
-                file_reading.read_decisions_from({slow.input.partition: 0}, file, is_new=False)
+                file_reading.read_decisions_from({slow.input.partition: 0}, file, is_first_read=False)
             log.send(log.result(slow))
             log.now_ms += 10 * DAY_MS
             assert is_remembered(log, "slow")  # a question does not hold the archive back
@@ -254,14 +254,14 @@ def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
 
 
 def test_a_compensator_without_a_journal_skips_finished_calls(path, monkeypatch):
-    monkeypatch.setattr(file_reading, "_READ_IN_FULL", 2)
+    monkeypatch.setattr(file_reading, "_TAIL_SIZE", 2)
     with FastLog(path, 100) as log:
         give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
         personal_calls(log, "undone")
         for day in range(10):
             log.calls([f"{day}/{number}" for number in range(20)], 100)
     read, undone = [], asyncio.Queue()
-    monkeypatch.setattr(Compensator, "_read_back", lambda self, found: read.append(found.decision.call_id))
+    monkeypatch.setattr(Compensator, "_on_decision", lambda self, found: read.append(found.decision.call_id))
 
     async def undo(run):
         undone.put_nowait(run.arguments)

@@ -183,7 +183,7 @@ def test_journals_keep_no_answer_that_the_log_has(path, tmp_path):
         ):
             assert (await planner.call("charge", b"succeed")).payload == SECRET * 500
             await planner.call("charge", b"fail")
-            await gateway._wait_until(lambda: not gateway._unread)
+            await gateway._wait_until(lambda: not gateway._undecided_results)
 
     with FileJournal(folder / "journal") as journal:
         asyncio.run(scene(journal))

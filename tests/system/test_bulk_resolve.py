@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.clients import Planner, Terms, connect
 from epochfence.clients.operator import CallChangedError, Operator
-from epochfence.clients.round_trip import ask, new_id
+from epochfence.clients.round_trip import new_id, submit_event
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.contract.planner import LONG_MS
@@ -39,7 +39,7 @@ class Shop:
         token = 2, self._permits[call_id].incarnation
         event = Compensation(new_id(why), call_id, *token, new_id(), outcome, None, "shop", self._connection.now_ms())
         with self._connection.watch(call_id) as watch:
-            await ask(self._connection, watch, event, LONG_MS)
+            await submit_event(self._connection, watch, event, LONG_MS)
 
     async def escalate(self, call_id, error="OSError"):
         await self.give_up(call_id)
@@ -51,7 +51,7 @@ class Shop:
     async def raise_late(self, call_id):
         names = {"call_id": call_id, "incarnation": self._permits[call_id].incarnation, "event_id": new_id()}
         with self._connection.watch(call_id) as watch:
-            await ask(self._connection, watch, result(1, Outcome.UNKNOWN, **names), LONG_MS)
+            await submit_event(self._connection, watch, result(1, Outcome.UNKNOWN, **names), LONG_MS)
 
     def run(self, *words, code=0):
         done = run_verb(*words, "--log", self._log)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from epochfence.clients.connections.file import encoded
+from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import partition as partition_module
 from epochfence.engine.file.decider import Decider
@@ -62,7 +62,9 @@ class Machine:
 
     def decide(self, event: Event) -> Decision:
         self._events += 1
-        said = EventToAppend(self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encoded(event, PREFIX))
+        said = EventToAppend(
+            self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encode_record(event, PREFIX)
+        )
         (decided,) = self.decider.decide([said]).decided
         return self._decoder.decision(decided.value)
 

@@ -9,7 +9,7 @@ from tests.support.logs.file_log import end_processors, run
 
 
 def test_a_full_watch_ends_with_an_error_and_skips_no_decision(tmp_path, monkeypatch):
-    monkeypatch.setattr("epochfence.clients.reading.call_watches._UNTAKEN_MAX", 2)
+    monkeypatch.setattr("epochfence.clients.reading.call_watches._MAX_BUFFERED", 2)
     path = tmp_path / "agent.epochfence"
 
     async def scene():

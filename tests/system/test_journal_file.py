@@ -190,8 +190,8 @@ def test_on_a_networks_file_system_it_needs_no_shared_memory(
 def test_its_log_is_copied_back_while_nobody_writes_and_never_by_sqlite(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epochfence.clients.journal.file._LOG_BYTES", 100_000)
-    monkeypatch.setattr("epochfence.clients.journal.file._READERS_MS", 10)
+    monkeypatch.setattr("epochfence.clients.journal.file._CHECKPOINT_WAL_BYTES", 100_000)
+    monkeypatch.setattr("epochfence.clients.journal.file._CHECKPOINT_TIMEOUT_MS", 10)
     path, log = tmp_path / "journal", tmp_path / "journal-wal"
     with FileJournal(path) as journal, closing(sqlite3.connect(path, isolation_level=None)) as reader:
         assert asked(journal, "PRAGMA wal_autocheckpoint") == [(0,)]
@@ -226,7 +226,7 @@ def a_relative_path(folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 def test_its_log_stays_short_under_every_name(
     named: Callable[[Path, pytest.MonkeyPatch], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epochfence.clients.journal.file._LOG_BYTES", 100_000)
+    monkeypatch.setattr("epochfence.clients.journal.file._CHECKPOINT_WAL_BYTES", 100_000)
     with FileJournal(named(tmp_path, monkeypatch)) as journal:
         monkeypatch.chdir("/")
         one = journal.starts(TOPIC, "gateway", "one")

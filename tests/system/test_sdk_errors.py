@@ -15,7 +15,7 @@ import requests
 from epochfence.agents.values.stored_errors import serialize_error
 from epochfence.clients.tool_errors import table
 from epochfence.clients.tool_errors.classification import classify, is_refusal
-from epochfence.clients.tool_errors.messages import reason_of
+from epochfence.clients.tool_errors.messages import format_refusal_reason
 from epochfence.clients.tool_errors.table import LOST, REFUSED, TRANSIENT, UNKNOWN
 from tests.support.logs.http_errors import raise_status
 from tests.support.servers import postgres as postgres_server
@@ -85,7 +85,11 @@ def test_a_wrong_address_is_refused(send, url):
 @pytest.mark.parametrize("send", [by_httpx, by_requests, by_urllib])
 def test_the_reason_has_the_body_and_leaves_it_to_the_caller(serve, send):
     error = raised_by(send, serve(answer(422)))
-    assert serialize_error(error, (is_refusal,))["message"] == reason_of(error) == 'HTTP 422: "the date is in the past"'
+    assert (
+        serialize_error(error, (is_refusal,))["message"]
+        == format_refusal_reason(error)
+        == 'HTTP 422: "the date is in the past"'
+    )
     assert b"the date" in (error.read() if send is by_urllib else error.response.content)
 
 

@@ -12,7 +12,7 @@ from epochfence.agents import NotDone, fenced, is_refusal
 from epochfence.audit.search import find_calls
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
-from epochfence.clients.tool_errors.messages import reason_of
+from epochfence.clients.tool_errors.messages import format_refusal_reason
 from epochfence.clients.tool_errors.table import LOST, REFUSED, UNKNOWN
 from tests.support.logs.shop import scene
 from tests.support.servers.planned_http import answer, kind_of, raised_by
@@ -35,8 +35,10 @@ def test_only_a_status_that_no_earlier_write_explains_is_a_refusal(serve, sdk):
             serve(answer(status, rejection(status)))
             error = raised_by(send)
             assert classify(error).kind is kind, status
-            assert is_covered_by_its_class(error) == classify(error).has_reason == (kind is not LOST), status
-            assert "the date is in the past" in reason_of(error)
+            assert is_covered_by_its_class(error) == classify(error).is_last_request_refused == (kind is not LOST), (
+                status
+            )
+            assert "the date is in the past" in format_refusal_reason(error)
 
 
 @pytest.mark.parametrize("sdk", [twilio, google, github, kubernetes, slack])
@@ -85,7 +87,7 @@ def test_the_codes_of_grpc():
         for kind, codes in kinds.items():
             for code in codes.split():
                 error = raised_by(send, code)
-                assert (classify(error).kind, reason_of(error)) == (kind, f"gRPC {code}: too late")
+                assert (classify(error).kind, format_refusal_reason(error)) == (kind, f"gRPC {code}: too late")
                 assert is_covered_by_its_class(error) == (kind is not LOST)
 
 

@@ -24,7 +24,7 @@ from epochfence.call_view import CallView, State
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_ids import for_business_key
-from epochfence.clients.ledgers import name_in_log
+from epochfence.clients.ledgers import to_stored_name
 from epochfence.errors import UsageError
 from epochfence.log.file.paths import is_file
 from epochfence.protocol.conventions import ledgers
@@ -257,7 +257,7 @@ def _check_before_values(
     Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
     """
     calls_with_before = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
-    call_by_ledger = {PREFIX + name_in_log(ledgers.start(call.ref).name): call for call in calls_with_before}
+    call_by_ledger = {PREFIX + to_stored_name(ledgers.start(call.ref).name): call for call in calls_with_before}
     if not call_by_ledger:
         return
     for decision in decisions:

@@ -15,7 +15,7 @@ from typing import Any
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.calls import Ended, RunningCall
-from epochfence.clients.function_runner import OfLoop
+from epochfence.clients.function_runner import LoopBoundFunction
 
 
 def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_loop: asyncio.AbstractEventLoop) -> Any:
@@ -30,7 +30,7 @@ def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_lo
         # On a retry, the future is already resolved.
         with suppress(InvalidStateError):
             coroutine_returned.set_result(None)
-        return OfLoop(lambda _: result, caller_loop)(None)
+        return LoopBoundFunction(lambda _: result, caller_loop)(None)
 
     call_future = call.submit(detect_coroutine)
     futures: list[Future[Any]] = [call_future, coroutine_returned]

@@ -26,10 +26,10 @@ from epochfence.agents.tool_options import (
 )
 from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
-from epochfence.clients.returned_work import run_to_end
-from epochfence.clients.tool_errors.authorship import note_declaring_package
+from epochfence.clients.returned_work import await_fully
+from epochfence.clients.tool_errors.authorship import register_calling_package
 from epochfence.clients.tool_errors.classification import is_refusal
-from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
+from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log
@@ -142,8 +142,8 @@ def fenced(
     timeout_ms = _to_ms("timeout", timeout)
     settle_ms = _to_ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
-    note_declaring_package()
-    error_matchers = error_tests(no_effect)
+    register_calling_package()
+    error_matchers = parse_error_matchers(no_effect)
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
@@ -290,7 +290,7 @@ def _wrap_tool(tool: FencedTool) -> Any:
             if execution is None or execution.tool is not tool:
                 return await _find_fence(tool).call_function(tool, args, kwargs)
             with execution.started():
-                return execution.keep(await run_to_end(function(*args, **kwargs)))
+                return execution.keep(await await_fully(function(*args, **kwargs)))
     else:
 
         @wraps(function)

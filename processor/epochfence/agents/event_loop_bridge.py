@@ -16,7 +16,7 @@ from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope import call_sites
 from epochfence.calls import Calls
 from epochfence.calls.exclusive_runs import SupersededError
-from epochfence.clients.connections.interface import ConnectionClosedError, Home
+from epochfence.clients.connections.interface import ConnectionClosedError, OwnerLoop
 from epochfence.errors import ClusterError, MisplacedError
 from epochfence.system.event_loops import running_loop, wait_for_coroutine
 
@@ -28,7 +28,7 @@ class RuntimeBridge:
     """A fence's runtime, the event loop that owns it, and the state shared by the fence's calls."""
 
     runtime: Calls
-    owner: Home
+    owner: OwnerLoop
     unscoped_calls: dict[object, Counter[str]] = field(default_factory=dict)
     """Per open transaction, how often each tool has been called outside any step, tool or transaction."""
     waiters_by_key: Counter[str] = field(default_factory=Counter)
@@ -45,7 +45,7 @@ class RuntimeBridge:
 
     def require_same_process(self) -> None:
         """Raise MisplacedError in a forked child."""
-        if not self.owner.is_this_process:
+        if not self.owner.is_current_process:
             raise MisplacedError(
                 "this fence was opened before the process was forked, and its event loop is not here: open a fence in "
                 "each process, after the fork"
@@ -55,7 +55,7 @@ class RuntimeBridge:
         """Run a coroutine on the fence's event loop and await it. `operation` is used in error messages."""
         self.require_same_process()
         try:
-            return await self.owner.do(make_coroutine())
+            return await self.owner.run(make_coroutine())
         except (ClusterError, ConnectionClosedError) as error:
             raise _record_unavailable(operation, error) from error
         except SupersededError as error:

@@ -53,8 +53,8 @@ from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
-from epochfence.clients.bodies import refuse_without_body
-from epochfence.clients.connections.interface import Connection, Home
+from epochfence.clients.bodies import require_serializable_return
+from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
@@ -187,7 +187,9 @@ class Fence(WholeRuns):
             # find this fence for their nested calls.
             registrations = stack.enter_context(ExitStack())
             runtime = await stack.enter_async_context(runtime_context)
-            fence = cls(RuntimeBridge(runtime, Home(), show_errors=show_errors), agent_prefix, tools_by_name, instances)
+            fence = cls(
+                RuntimeBridge(runtime, OwnerLoop(), show_errors=show_errors), agent_prefix, tools_by_name, instances
+            )
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
@@ -234,7 +236,7 @@ class Fence(WholeRuns):
         """Close a fence created by `start`. Does nothing in a forked child."""
         close = self._close
         self._close = None
-        if close is not None and self._bridge.owner.is_this_process:
+        if close is not None and self._bridge.owner.is_current_process:
             close()
 
     def __enter__(self) -> "Fence":
@@ -249,7 +251,7 @@ class Fence(WholeRuns):
     def health(self) -> Health:
         """Report whether calls can start and how much work is pending. Thread-safe, and does no I/O."""
         health = self._monitor.health()
-        if not self._bridge.owner.is_this_process:
+        if not self._bridge.owner.is_current_process:
             return replace(health, ready=False, reason="the fence was opened before this process was forked")
         return health
 
@@ -632,5 +634,5 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
     for name, tool in by_name.items():
         is_generator = inspect.isgeneratorfunction(tool.function) or inspect.isasyncgenfunction(tool.function)
         if is_generator or not is_convertible(resolve_annotation(tool.function, "return")):
-            refuse_without_body(tool.function, f"the function of {name}")
+            require_serializable_return(tool.function, f"the function of {name}")
     return by_name, {name: objects[0] for name, objects in instances.items() if len(objects) == 1}

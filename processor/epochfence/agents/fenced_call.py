@@ -66,10 +66,17 @@ from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Run
 from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import NestedCall
-from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, freeing_slot, needs_thread, records_messages
+from epochfence.clients.function_runner import (
+    LoopBoundFunction,
+    NoEffect,
+    needs_thread,
+    run_and_capture,
+    should_record_messages,
+    with_early_slot_release,
+)
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
-from epochfence.clients.returned_work import require_has_run, run_to_end, truth_of
+from epochfence.clients.returned_work import await_fully, require_has_run, to_sync_bool
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
@@ -306,14 +313,14 @@ class FencedCall:
             call.run.release_slot()
             return await self._run_in_caller_context(body, call)
         with slot:
-            return await self._run_in_caller_context(freeing_slot(body, slot), call)
+            return await self._run_in_caller_context(with_early_slot_release(body, slot), call)
 
     async def _run_in_caller_context(self, function: Callable[[Any], Any], argument: Any) -> bytes:
         """Run an async function on the caller's loop, or a sync one in a thread, with the caller's contextvars."""
         try:
             if self._caller_loop is not None and self._caller_loop is not self._bridge.owner.loop:
-                return await OfLoop(function, self._caller_loop)(argument) or b""
-            outcome = await end_of(function, argument)
+                return await LoopBoundFunction(function, self._caller_loop)(argument) or b""
+            outcome = await run_and_capture(function, argument)
             if outcome.error is not None:
                 raise outcome.error
         except BaseException as error:
@@ -327,7 +334,7 @@ class FencedCall:
         serialize = partial(serialize_before, self.tool)
 
         async def await_and_serialize(value: Awaitable[Any]) -> dict[str, Any]:
-            return serialize(await run_to_end(value))
+            return serialize(await await_fully(value))
 
         def read_sync(values: dict[str, Any]) -> Any:
             if inspect.isawaitable(value := before(values)):
@@ -498,12 +505,12 @@ class FencedCall:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             with self._classify_tool_errors(), self.enter_tool_site(call):
-                value = self._materialize(await run_to_end(bound()))
+                value = self._materialize(await await_fully(bound()))
             return self._serialize_return_value(value)
 
         async def finish_awaitable(awaitable: Awaitable[Any], site: call_sites.CallSite) -> bytes:
             with self._classify_tool_errors(), call_sites.enter_site(site):
-                value = self._materialize(await run_to_end(awaitable))
+                value = self._materialize(await await_fully(awaitable))
             return self._serialize_return_value(value, was_awaitable=True)
 
         def sync_body(call: RunningCall) -> bytes | Awaitable[bytes]:
@@ -543,13 +550,13 @@ class FencedCall:
             if self.tool.declared_errors.covers(error):
                 self.tool.declared_errors.warn_if_unchecked(error)
                 raise self.build_refusal(error) from error
-            self.tool.declared_errors.advise_on(error)
+            self.tool.declared_errors.suggest_declaration(error)
             raise
 
     def build_refusal(self, error: BaseException) -> NoEffect:
         """Build the NoEffect that logs `error` as a definite failure."""
         self._withhold_sensitive_message(error)
-        has_messages = records_messages(self._bridge.runtime.log.connection)
+        has_messages = should_record_messages(self._bridge.runtime.log.connection)
         return NoEffect(
             serialize_error(
                 error, self.tool.no_effect, logs_messages=has_messages, clients=self._collect_unlogged_values()
@@ -584,7 +591,7 @@ class FencedCall:
             self.tool.warn_once(
                 "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
-        if self.tool.refused is not None and truth_of(self.tool.refused(value)):
+        if self.tool.refused is not None and to_sync_bool(self.tool.refused(value)):
             raise NoEffect(stored | {"refused": True})
         self._success_payload = payload
         return self._success_payload
@@ -674,7 +681,7 @@ class FencedCall:
             inputs = replace(inputs, deduplicates_repeats=False)
         if isinstance(cause, Exception):
             self._withhold_sensitive_message(cause)
-            logs_messages = records_messages(self._bridge.runtime.log.connection)
+            logs_messages = should_record_messages(self._bridge.runtime.log.connection)
             inputs = replace(inputs, error=summarize_error(cause, self._mask, logs_messages=logs_messages))
         elif inputs.error is not None:
             inputs = replace(inputs, error=inputs.error._replace(message=self._mask(inputs.error.message)))

@@ -34,7 +34,7 @@ from epochfence.agents.values.model_arguments import InvalidArgumentsError, vali
 from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls import TakenBack
 from epochfence.calls.turn_order import TurnId, hash_turn_id
-from epochfence.clients.function_runner import in_thread_of
+from epochfence.clients.function_runner import run_in_owner_thread
 from epochfence.errors import UsageError, must_be
 
 __all__ = ["ToolLoop"]
@@ -374,5 +374,5 @@ def _list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
 
 
 async def _run_tool(name: str, function: Callable[[], Any]) -> Any:
-    result = function() if inspect.iscoroutinefunction(function) else await in_thread_of(name, function)
+    result = function() if inspect.iscoroutinefunction(function) else await run_in_owner_thread(name, function)
     return await result if inspect.isawaitable(result) else result

@@ -56,7 +56,7 @@ from epochfence.calls.advice.rules import Advice
 from epochfence.calls.advice.texts import ADVICE
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
-from epochfence.clients.tool_errors.table import class_names
+from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -232,7 +232,7 @@ def _apply_server_masking(error_texts: list[str]) -> Iterator[None]:
     try:
         yield
     except NotDone as error:
-        if _CLIENT_VISIBLE_ERRORS.isdisjoint(class_names(error.__cause__)):
+        if _CLIENT_VISIBLE_ERRORS.isdisjoint(get_mro_names(error.__cause__)):
             mask_like_server(error, "\n".join(error_texts))
         raise
 

@@ -92,7 +92,7 @@ def _group_open_fences() -> dict[str, list[Fence]]:
     """Group this process's fences by agent name, so that no series is emitted twice."""
     by_name: dict[str, list[Fence]] = {}
     for fence in OPEN_FENCES.copy():
-        if isinstance(fence, Fence) and fence._bridge.owner.is_this_process:
+        if isinstance(fence, Fence) and fence._bridge.owner.is_current_process:
             by_name.setdefault(fence._bridge.runtime.log.source, []).append(fence)
     return by_name
 

@@ -24,7 +24,7 @@ from epochfence.agents.values.undo_arguments import MismatchConsequence, build_u
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
-from epochfence.clients.tool_errors.declaration import ErrorTest, NoEffectDeclaration
+from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 from epochfence.wire.call_uuid import HasUuid
@@ -105,7 +105,7 @@ class FencedTool:
     undo: Callable[[Undo], Any] | None
     timeout_ms: int
     key: ArgumentsCallback | None
-    no_effect: tuple[ErrorTest, ...]
+    no_effect: tuple[ErrorMatcher, ...]
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last."""

@@ -18,8 +18,8 @@ from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArgume
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.function_runner import NoEffect, call_function, threads_of
-from epochfence.clients.returned_work import require_has_run, truth_of
+from epochfence.clients.function_runner import NoEffect, call_function, use_owner_threads
+from epochfence.clients.returned_work import require_has_run, to_sync_bool
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
@@ -38,7 +38,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        with threads_of(lookup, effect.check_last):
+        with use_owner_threads(lookup, effect.check_last):
             result = await _run_callback(tool.lookup, tool, effect)
         if result is None:
             return None
@@ -47,7 +47,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
             stored, payload = serialize_lookup_result(tool.forms["return"], result)
         except NoBodyError:
             tool.reject_finding(f"a {type(result).__name__} without a JSON form")
-        if tool.refused is not None and truth_of(tool.refused(result)):
+        if tool.refused is not None and to_sync_bool(tool.refused(result)):
             raise NoEffect(stored | {"refused": True})
         return payload
 

@@ -31,8 +31,8 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.planner import Planner
-from epochfence.clients.planner_call import next_until
-from epochfence.clients.round_trip import NoSuchCallError, question
+from epochfence.clients.planner_call import wait_for_decision
+from epochfence.clients.round_trip import NoSuchCallError, build_state_query
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
@@ -187,8 +187,8 @@ class CallLog:
 
     async def _query_state(self, history: CallHistory, call_id: str) -> CallState | None:
         try:
-            query = question(call_id, self.source, self.connection.now_ms())
-            return require_known(await history.ask(query, self.answer_timeout_ms))
+            query = build_state_query(call_id, self.source, self.connection.now_ms())
+            return require_known(await history.submit(query, self.answer_timeout_ms))
         except NoSuchCallError:
             return None
 
@@ -201,7 +201,7 @@ class CallLog:
                 if committed.decision.call_id != call_id or committed.decision.status is None:
                     return None
                 with CallHistory(self.connection, call_id, with_reason=False) as history:
-                    return require_known(await history.standing(committed))
+                    return require_known(await history.resolve_state(committed))
         except LogError:
             return None
         except TimeoutError:
@@ -235,9 +235,9 @@ class CallLog:
         self, history: CallHistory, until_s: float = math.inf
     ) -> AsyncGenerator[CallState | None, None]:
         """Yield the state after each new decision, skipping responses to state queries."""
-        while committed := await (history.next() if until_s == math.inf else next_until(history, until_s)):
+        while committed := await (history.next() if until_s == math.inf else wait_for_decision(history, until_s)):
             if committed.decision.status is not None and not committed.decision.is_question:
-                yield require_known(await history.standing(committed))
+                yield require_known(await history.resolve_state(committed))
 
     async def fetch_undo_refusal(self, state: OpenedState) -> str | None:
         """Return why the call's undo was refused, or None. Refusals from earlier epochs no longer apply."""

@@ -42,7 +42,7 @@ async def _cancel_live_epoch(call_log: CallLog, state: Compensating) -> CallStat
         new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms
     )
     with CallHistory(call_log.connection, state.call_id, with_reason=False) as history:
-        return require_known(await history.ask(timeout_event, call_log.answer_timeout_ms))
+        return require_known(await history.submit(timeout_event, call_log.answer_timeout_ms))
 
 
 async def _wait_until_kept(call_log: CallLog, call_id: str) -> CallState:

@@ -6,7 +6,7 @@ Otherwise the log would reject the result, and a successful call would time out.
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.logger import Log
 
 log = Log()
@@ -20,7 +20,7 @@ async def replace_if_oversized(call_log: CallLog, tool: Tool, result: bytes) -> 
     if tool.answer_if_too_large is None:
         return result
     if call_log.max_body_bytes is None and len(result) > _SMALL_RESULT_BYTES:
-        call_log.max_body_bytes = await retry(reader_of(call_log.connection).max_body_bytes)
+        call_log.max_body_bytes = await retry(as_log_reader(call_log.connection).max_body_bytes)
     if call_log.max_body_bytes is None or len(result) <= call_log.max_body_bytes:
         return result
     log.warning("an answer is larger than max_body_bytes, so only its first caller gets it", tool=tool.name)

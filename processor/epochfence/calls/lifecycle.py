@@ -58,7 +58,7 @@ from epochfence.clients.outcomes import (
     KeptAnswer,
     Permit,
 )
-from epochfence.clients.planner_call import CallRun
+from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -256,7 +256,7 @@ class Call:
         return response
 
     async def _request_open(
-        self, call_run: CallRun, event: ToolCall, free_resources: list[FreeResource]
+        self, call_run: CallDriver, event: ToolCall, free_resources: list[FreeResource]
     ) -> _OpenResponse:
         loop = asyncio.get_running_loop()
         sent_s = loop.time()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from epochfence.calls.tools import Effect, Tool
-from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.tool_errors.classification import classify
@@ -35,7 +35,7 @@ async def poll_lookup(
     """
     assert tool.lookup is not None
     loop = asyncio.get_running_loop()
-    delays = pauses_s()
+    delays = retry_delays_s()
     settle_deadline_s = loop.time() + (tool.settle_ms / 1000 if may_appear_later else 0)
     with suppress(TimeoutError):
         async with timeout_at(deadline_s):

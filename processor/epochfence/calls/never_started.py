@@ -12,7 +12,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Permit
-from epochfence.clients.planner_call import take_unused_right
+from epochfence.clients.planner_call import claim_unused_start_right
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.tries import Ending
 
@@ -22,7 +22,9 @@ async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> Non
     if call.tool.idempotent and not call.is_finishing:
         # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
         return
-    permit = await take_unused_right(call_log.connection, call.call_id, call_log.source, call_log.answer_timeout_ms)
+    permit = await claim_unused_start_right(
+        call_log.connection, call.call_id, call_log.source, call_log.answer_timeout_ms
+    )
     if permit is None:
         return
     if call.is_finishing and not await _block_further_attempts(call_log, call, permit):

@@ -17,7 +17,7 @@ from hashlib import sha256
 from epochfence.call_view.progress import CallProgress, ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
-from epochfence.clients.call_state import DecisionFacts, facts_of
+from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
 from epochfence.clients.token import FenceToken
 from epochfence.compat.calls.undo_barrier import RecentOlderReplicas
 from epochfence.log.committed_decision import CommittedDecision
@@ -63,7 +63,7 @@ class UnfinishedCall(CallProgress):
     """(partition, offset) of the first decision about the call that this process read."""
     timeout_in_log_ms: int
     runner: str | None
-    opening: DecisionFacts | None = None
+    opening: DecisionMetadata | None = None
     """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
     undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
@@ -275,7 +275,7 @@ class OpenCalls:
             self.calls[call_id] = call
         call.token = token
         if is_tool_dispatch:
-            call.opening = facts_of(committed)
+            call.opening = to_decision_metadata(committed)
             self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
         else:
             call.undo_decision = committed

@@ -7,7 +7,7 @@ from epochfence.calls.identity import Identity
 from epochfence.calls.request import Request
 from epochfence.calls.run_state import Lineage
 from epochfence.clients import tracing
-from epochfence.clients.call_state import opening_id
+from epochfence.clients.call_state import new_opening_id
 from epochfence.protocol.conventions.finishing import FinishLabel
 from epochfence.protocol.conventions.ledgers import as_label
 from epochfence.protocol.conventions.relations import CLAIMS, CONVERSATION, FINISH, KEY, KEY_RUN, LINEAGE, OUTER
@@ -32,7 +32,7 @@ def build_opening_event(
     call_id = identity.run_id(run_number)
     tool = request.tool
     return ToolCall(
-        event_id=opening_id(call_log.answer_timeout_ms, finishes=tool.finishes),
+        event_id=new_opening_id(call_log.answer_timeout_ms, finishes=tool.finishes),
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
@@ -65,7 +65,7 @@ def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
 
 def _build_labels(request: Request, identity: Identity, run_number: int, lineage: Lineage | None) -> dict[str, str]:
     """Combine the user's labels with those that link the call to its conversation, parent and key."""
-    labels = {**request.labels, **tracing.labels()}
+    labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
         labels[CONVERSATION] = as_label(request.conversation)
     if request.outer is not None:

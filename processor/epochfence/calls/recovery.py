@@ -33,12 +33,12 @@ from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.closing_lookup import may_be_kept_by_operator
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
+from epochfence.clients.compensator import OWNER_HEAD_START_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.journal.interfaces import CompensatorJournal
 from epochfence.clients.open_dispatches import OpenDispatch
-from epochfence.clients.planner_call import may_have_unused_right
+from epochfence.clients.planner_call import may_have_unused_start_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
-from epochfence.clients.round_trip import ask, end_tasks, new_id
+from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
 from epochfence.compat.calls.older_replicas import OlderReplicas
 from epochfence.compat.calls.undo_barrier import bar_older_replicas
 from epochfence.errors import ClusterError, EpochfenceError
@@ -130,7 +130,7 @@ class CallRecovery(RecoveryPolicy):
         """Return how long to delay an undo attempt, so that the call's own process gets to run it first."""
         if self.is_local(call.call_id):
             return 0
-        return min(OTHERS_FIRST_MS, call.timeout_in_log_ms // 2)
+        return min(OWNER_HEAD_START_MS, call.timeout_in_log_ms // 2)
 
     # ---- consuming decisions -----------------------------------------------------------------------------------------
 
@@ -168,7 +168,7 @@ class CallRecovery(RecoveryPolicy):
         if self._open_calls.calls and self._sweep_task is None:
             self._sweep_task = self.compensator.spawn(self._sweep_loop(), delays_end=False)
 
-    def take(self, committed: CommittedDecision) -> None:
+    def apply(self, committed: CommittedDecision) -> None:
         """Apply a decision to the open calls.
 
         If a failed undo has used up the call's epochs, keep retrying it locally, unless retrying cannot help.
@@ -194,9 +194,9 @@ class CallRecovery(RecoveryPolicy):
         if self._adopted_ids and decision.call_id not in self._open_calls.calls:
             self._adopted_ids.discard(decision.call_id)
 
-    def on_start(self, without_function: list[OpenDispatch]) -> None:
+    def on_start(self, unhandled: list[OpenDispatch]) -> None:
         """Warn about this agent's pending undos that have no registered tool."""
-        unhandled_undos = [dispatch for dispatch in without_function if belongs_to_agent(dispatch.tool, self._agent)]
+        unhandled_undos = [dispatch for dispatch in unhandled if belongs_to_agent(dispatch.tool, self._agent)]
         if unhandled_undos:
             log.warning(
                 "calls of this agent wait for their undo, and it has no tool with their name",
@@ -205,7 +205,7 @@ class CallRecovery(RecoveryPolicy):
                 what_to_do="give the fence that tool, or add @fenced(was=…) to the tool that has replaced it",
             )
 
-    def held(self, positions: Mapping[int, int]) -> Mapping[int, int]:
+    def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
         """Hold back the stored offsets, so that a restart reads each unfinished call from its first decision."""
         safe_positions = dict(positions)
         for partition, offset in (call.first_position for call in self._open_calls):
@@ -235,7 +235,7 @@ class CallRecovery(RecoveryPolicy):
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
         if call.opening is None or call.aborted_at_ms is not None or call.runner != self._call_log.source:
             return False
-        if self.is_local(call.call_id) or not may_have_unused_right(call.opening):
+        if self.is_local(call.call_id) or not may_have_unused_start_right(call.opening):
             return False
         timeout_ms, _ = call.timeouts_ms
         # Leave the first half of the timeout for a repeated request to start the tool.
@@ -302,7 +302,7 @@ class CallRecovery(RecoveryPolicy):
             self._connection.now_ms(),
         )
         with self._connection.watch(call.call_id) as watch:
-            await ask(self._connection, watch, event, self._call_log.answer_timeout_ms)
+            await submit_event(self._connection, watch, event, self._call_log.answer_timeout_ms)
 
     async def _fetch_heartbeat_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the deadline set by the last heartbeat, or 0 if none. Without ledgers, assume the maximum."""
@@ -338,9 +338,9 @@ class CallRecovery(RecoveryPolicy):
 
     # ---- undo attempts -----------------------------------------------------------------------------------------------
 
-    def backoff_ms(self, opened: OpenDispatch, head_start_ms: int, usual_ms: int) -> int:
+    def backoff_ms(self, open_dispatch: OpenDispatch, head_start_ms: int, default_backoff_ms: int) -> int:
         """Return the delay before an undo attempt. A refused undo has none, so that it escalates quickly."""
-        call = self._open_calls.calls.get(opened.call_id)
+        call = self._open_calls.calls.get(open_dispatch.call_id)
         if call is None or call.is_undo_refused:
             return 0
         return head_start_ms + self._remaining_backoff_ms(call)
@@ -427,12 +427,12 @@ class CallRecovery(RecoveryPolicy):
         for call in self._open_calls:
             call.changed.set()
 
-    def leaves_to_others(self, call_id: str) -> bool:
+    def can_leave_pending(self, call_id: str) -> bool:
         return call_id in self._deferred_ids
 
     async def close(self) -> None:
         """Stop the sweep, and warn about deferred undos."""
-        await end_tasks([] if self._sweep_task is None else [self._sweep_task])
+        await cancel_and_wait([] if self._sweep_task is None else [self._sweep_task])
         await self._skipped_calls.close()
         deferred_ids = [call.call_id for call in self._open_calls if call.call_id in self._deferred_ids]
         if deferred_ids:

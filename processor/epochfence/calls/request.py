@@ -16,7 +16,7 @@ from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.planner_call import CallRun, RunningTools
+from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
@@ -101,9 +101,9 @@ class Services:
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
         return self.running_tools.spawn(coroutine)
 
-    def create_call_run(self, history: CallHistory) -> CallRun:
+    def create_call_run(self, history: CallHistory) -> CallDriver:
         """Create the planner object that sends the events of the call watched by `history`."""
-        return CallRun(
+        return CallDriver(
             self.call_log.connection, history, self.call_log.source, self.call_log.answer_timeout_ms, self.running_tools
         )
 

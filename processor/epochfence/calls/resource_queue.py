@@ -15,8 +15,8 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.clients.connections.interface import Watch
-from epochfence.clients.ledgers import LedgerHead, name_in_log
-from epochfence.clients.planner_call import next_until
+from epochfence.clients.ledgers import LedgerHead, to_stored_name
+from epochfence.clients.planner_call import wait_for_decision
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import fleet
@@ -55,7 +55,7 @@ class TicketsAhead:
 
 
 def watch_queue(call_log: CallLog, resource: str) -> Watch:
-    return call_log.connection.watch(PREFIX + name_in_log(fleet.queue(resource).name))
+    return call_log.connection.watch(PREFIX + to_stored_name(fleet.queue(resource).name))
 
 
 def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
@@ -129,7 +129,7 @@ class Ticket:
         initial_count = len(ahead.call_ids)
         stall_timeout_s = min(initial_count * _STALL_TIMEOUT_PER_TICKET_S, _MAX_STALL_TIMEOUT_S)
         deadline_s = min(deadline_s, asyncio.get_running_loop().time() + stall_timeout_s)
-        while committed := await next_until(watch, deadline_s):
+        while committed := await wait_for_decision(watch, deadline_s):
             number, entry = _parse_queue_entry(committed)
             if entry is not None:
                 ahead.apply(number, entry)

@@ -28,11 +28,11 @@ from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_ef
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
-from epochfence.clients.planner_call import next_now
+from epochfence.clients.planner_call import poll_decision
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.conventions import ledgers
@@ -129,7 +129,7 @@ class Resources:
             self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
         # The next log request will raise the error.
         with suppress(EpochfenceError):
-            while (committed := next_now(self._queue_watches[name])) is not None:
+            while (committed := poll_decision(self._queue_watches[name])) is not None:
                 if is_foreign_ticket(committed, self._waiter_id):
                     self.record_contention(name)
         return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
@@ -185,7 +185,7 @@ class Resources:
         return lease is not None and self._call_log.now_ms() < lease.runs_until_ms
 
     async def _wait_for_undo_lease(self, claim: Claim, deadline_s: float) -> None:
-        delays = pauses_s()
+        delays = retry_delays_s()
         while await self._is_undo_running(claim):
             remaining_s = deadline_s - asyncio.get_running_loop().time()
             if remaining_s <= 0:

@@ -26,12 +26,12 @@ from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
 from epochfence.clients import tracing
-from epochfence.clients.attempt_verdict import may_show_later, verdict_of
+from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
-from epochfence.clients.round_trip import end_tasks, question
+from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import CLAIMS
@@ -88,7 +88,7 @@ class SingleAttempt:
         open_calls = self._services.open_calls
         try:
             if isinstance(state, Permit):
-                state = require_known(await self._call_run.to_the_end(self._permit, self._get_deadline_s))
+                state = require_known(await self._call_run.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
             # Break the reference cycle, which is costly to garbage-collect.
             del self._call_run
@@ -104,8 +104,8 @@ class SingleAttempt:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.admission.release_slot()
         call_id = self.run.call_id
-        query = question(call_id, self._call_log.source, self._call_log.connection.now_ms())
-        state = require_known(await self._history.ask(query, self._call_log.answer_timeout_ms))
+        query = build_state_query(call_id, self._call_log.source, self._call_log.connection.now_ms())
+        state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Permit) and state.token != self._permit.token:
             self._permit = state
             self._ledger = None
@@ -120,7 +120,7 @@ class SingleAttempt:
         try:
             return await self.wait(state)
         finally:
-            await end_tasks(recovery_tasks)
+            await cancel_and_wait(recovery_tasks)
 
     @property
     def has_run_tool(self) -> bool:
@@ -242,7 +242,7 @@ async def _execute_with_lookup(request: Request, call: RunningCall, before: byte
     try:
         return await request.execute(call)
     except Exception as error:
-        verdict = verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=is_retry)
+        verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
         if not verdict.needs_lookup or request.tool.lookup is None or run.is_late:
             raise
         run.apply(RunEvent.RESULT_LOST)
@@ -250,7 +250,7 @@ async def _execute_with_lookup(request: Request, call: RunningCall, before: byte
             request.tool,
             build_lookup_effect(call, before, request.labels),
             deadline_s=run.deadline_s,
-            may_appear_later=may_show_later(error, follows_doubt=is_retry),
+            may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
             should_continue=lambda: not run.is_late,
         )
         if result is None:

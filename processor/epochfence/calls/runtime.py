@@ -38,16 +38,16 @@ from epochfence.clients.connections.interface import (
     Connection,
     ConnectionClosedError,
     KnowsRetention,
-    check_rights,
-    require_right_to_write,
+    check_acls,
+    require_write_access,
 )
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.journal.recent import RecentDoneKeys
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
+from epochfence.clients.outcomes import Committed, Compensating, Escalated, outcome_to_state
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.planner_call import RunningTools
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -75,8 +75,10 @@ async def _run_in_span(call: Call) -> Ended:
     """Run the call in an OpenTelemetry span tagged with its call_id and outcome."""
     with tracing.span("call", call.request.tool.name):
         call_result = await call.run()
-        state = state_of(call_result.outcome)
-        tracing.note(call_id=call_result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
+        state = outcome_to_state(call_result.outcome)
+        tracing.annotate_span(
+            call_id=call_result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE
+        )
     return call_result
 
 
@@ -169,7 +171,7 @@ class Calls:
         - `agent`: the prefix of all tool names, such as `shop/`. It separates agents that share a log.
         - `wait_timeout_ms`: the maximum time that a call waits for earlier calls.
         """
-        await check_rights(connection, "agent")
+        await check_acls(connection, "agent")
         call_log = CallLog(connection, name, answer_timeout_ms)
         tools_by_name: dict[str, Tool] = {}
         open_calls = OpenCalls(tools_by_name)
@@ -199,7 +201,7 @@ class Calls:
                 finally:
                     await runtime._drain()
         finally:
-            await end_tasks(runtime._rollbacks.tasks)
+            await cancel_and_wait(runtime._rollbacks.tasks)
 
     async def _drain(self) -> None:
         """Cancel queued requests and wait for running tools.
@@ -345,7 +347,7 @@ class Calls:
             stopwatch = Stopwatch(call.request.execute)
             call.request.execute = stopwatch.execute
         try:
-            await require_right_to_write(self.log.connection, Result)
+            await require_write_access(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_checked_ledgers:
                 # Query a dummy ledger to fail early if the processor does not support ledgers.
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from epochfence.calls.open_calls import Target, compute_target
 from epochfence.calls.tools import Tool
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Decision
@@ -79,7 +79,7 @@ class SkippedCalls:
 
     async def close(self) -> None:
         """Cancel a running search."""
-        await end_tasks([] if self._search_task is None else [self._search_task])
+        await cancel_and_wait([] if self._search_task is None else [self._search_task])
 
     def _is_cached(self, target: Target, since_ms: int) -> bool:
         return target in self._history_by_target and self._history_by_target[target].complete_since_ms <= since_ms
@@ -108,7 +108,7 @@ class SkippedCalls:
         if self._history_by_target:
             # Undos may come newest first. Doubling the range keeps the sum of all searches proportional to the longest.
             since_ms = max(0, since_ms - abs(self._connection.now_ms() - since_ms))
-        start_offsets = await reader_of(self._connection).offsets_at(since_ms)
+        start_offsets = await as_log_reader(self._connection).offsets_at(since_ms)
         targets = {target for target, _ in uncached}
         async for committed in self._read_to_end(start_offsets):
             decision = committed.decision

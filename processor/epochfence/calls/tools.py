@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Literal, get_args
 
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
-from epochfence.clients.function_runner import LastCheck
+from epochfence.clients.function_runner import PreStartCheck
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
 from epochfence.protocol.conventions.remarks import Why
@@ -67,7 +67,7 @@ class Effect:
     labels: Mapping[str, str]
     is_last: bool
     run: CompensationRun = field(repr=False)
-    check_last: LastCheck = field(default=_noop_check, repr=False, compare=False)
+    check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
 
 
 @dataclass(frozen=True)

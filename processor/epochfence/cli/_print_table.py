@@ -24,7 +24,7 @@ from epochfence.cli._lines import (
     truncate,
 )
 from epochfence.cli._streams import notify
-from epochfence.clients.reading.epoch_table import CallInTable, Standing, TablePartition, standing_of
+from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
 from epochfence.operations.table_listing import Undos, outcome_of
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -43,7 +43,7 @@ _ID_SAMPLE_SIZE = 100
 """How many call ids to measure when sizing the id column."""
 
 
-def encode_call_json(call: CallInTable, undos: Undos | None = None) -> bytes:
+def encode_call_json(call: LocatedCall, undos: Undos | None = None) -> bytes:
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
     values["outcome"] = outcome_of(call.record, undos)
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
@@ -51,7 +51,7 @@ def encode_call_json(call: CallInTable, undos: Undos | None = None) -> bytes:
 
 def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: Undos) -> None:
     """Print one line per selected call. Text output also has a header, and totals that include unselected calls."""
-    status_counts: Counter[Standing] = Counter()
+    status_counts: Counter[StatusKey] = Counter()
     positions: list[str] = []
     for partition in partitions:
         # Delay the header until the first partition has loaded, so that a connection error prints none.
@@ -59,13 +59,13 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
             printer.fit_id_column(record.call_id for record in islice(partition.calls(), _ID_SAMPLE_SIZE))
             printer.print_row(build_header())
         for record in partition.calls():
-            call = CallInTable(partition.number, record)
+            call = LocatedCall(partition.partition_id, record)
             if as_json:
                 printer.print_json(encode_call_json(call, undos))
                 continue
             printer.print_row(build_call_row(call, undos))
-            status_counts[standing_of(record)] += 1
-        status_counts += partition.others()
+            status_counts[to_status_key(record)] += 1
+        status_counts += partition.count_unselected()
         positions.append(_describe_position(partition))
     if not as_json:
         for line in format_totals(status_counts, positions):
@@ -75,17 +75,17 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
 def _describe_position(partition: TablePartition) -> str:
     """Return the partition's checkpoint sequence number as text, and warn if its table is being rebuilt."""
     if partition.checkpoint is not None:
-        return f"{partition.number}: {partition.checkpoint.seq}"
+        return f"{partition.partition_id}: {partition.checkpoint.seq}"
     if partition.has_calls:
         notify(
-            f"the table of partition {partition.number} has no checkpoint: a processor is building it again, and calls "
+            f"the table of partition {partition.partition_id} has no checkpoint: a processor is building it again, and calls "
             "may be missing"
         )
-        return f"{partition.number}: being rebuilt"
-    return f"{partition.number}: nothing decided"
+        return f"{partition.partition_id}: being rebuilt"
+    return f"{partition.partition_id}: nothing decided"
 
 
-def format_totals(status_counts: Counter[Standing], positions: list[str]) -> list[str]:
+def format_totals(status_counts: Counter[StatusKey], positions: list[str]) -> list[str]:
     by_status = {status: sum(n for key, n in status_counts.items() if key.status is status) for status in STATUSES}
     unsettled = sum(n for key, n in status_counts.items() if key.unsettled)
     total = status_counts.total()
@@ -109,7 +109,7 @@ def build_header() -> list[Cell]:
     ]
 
 
-def build_call_row(call: CallInTable, undos: Undos | None = None) -> list[Cell]:
+def build_call_row(call: LocatedCall, undos: Undos | None = None) -> list[Cell]:
     record = call.record
     state = outcome_of(record, undos)
     return [
@@ -147,7 +147,7 @@ _BODY_FIELDS = frozenset({"arguments", "evidence"})
 _LABEL_WIDTH = 22
 
 
-def print_call(printer: LinePrinter, call: CallInTable, undos: Undos) -> None:
+def print_call(printer: LinePrinter, call: LocatedCall, undos: Undos) -> None:
     """Print a call's record, one field per line."""
     state = outcome_of(call.record, undos)
     printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))

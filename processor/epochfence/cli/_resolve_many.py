@@ -23,7 +23,7 @@ from epochfence.cli._print_table import build_call_row, build_header, encode_cal
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
-from epochfence.clients.reading.epoch_table import CallInTable
+from epochfence.clients.reading.epoch_table import LocatedCall
 from epochfence.console.groups import group_escalated
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
@@ -254,7 +254,7 @@ def _print_dry_run(
     calls = selection.calls
     if request.as_json:
         for call in calls:
-            printer.print_json(encode_call_json(CallInTable(call.partition, call.record)))
+            printer.print_json(encode_call_json(LocatedCall(call.partition, call.record)))
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
     else:
@@ -282,7 +282,7 @@ def _print_calls(
     printer.fit_id_column(call.record.call_id for call in calls[:_MAX_SHOWN_ROWS])
     printer.print_row(build_header())
     for call in calls[:_MAX_SHOWN_ROWS]:
-        printer.print_row(build_call_row(CallInTable(call.partition, call.record)))
+        printer.print_row(build_call_row(LocatedCall(call.partition, call.record)))
     if len(calls) > _MAX_SHOWN_ROWS:
         printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
     for group in group_escalated([call.story for call in calls])[:_MAX_SHOWN_ROWS]:

@@ -9,7 +9,7 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, notify, read_stdin_lines, set_write_error_policy
-from epochfence.clients.sender import Acknowledged, LineSending
+from epochfence.clients.sender import Acknowledged, JsonLinesSender
 from epochfence.settings import load_settings
 
 EXIT_INTERRUPTED = 130
@@ -47,7 +47,7 @@ def send(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     set_write_error_policy(WriteErrorPolicy.REPORT_AT_EXIT)  # the events are sent even if the output is lost
     is_interactive = sys.stdin.isatty()
-    sender = LineSending(
+    sender = JsonLinesSender(
         settings, find_log(settings), lambda ack: _print_ack(ack, as_json, is_interactive), _warn_of_rejection
     )
     try:
@@ -60,9 +60,9 @@ def send(
             _print_summary(sender, settings.topic_prefix)
 
 
-def _has_pending_acks(sender: LineSending) -> bool:
+def _has_pending_acks(sender: JsonLinesSender) -> bool:
     """Return whether acknowledgements are pending. If not, flush the output, since the caller will block on input."""
-    if sender.busy():
+    if sender.is_busy():
         return True
     sys.stdout.flush()
     return False
@@ -74,13 +74,13 @@ def _warn_of_rejection(line_number: int, reason: str) -> None:
 
 def _print_ack(ack: Acknowledged, as_json: bool, is_interactive: bool) -> None:
     if as_json:
-        values = {"line": ack.number, "topic": ack.topic, "partition": ack.partition, "offset": ack.offset}
+        values = {"line": ack.request_id, "topic": ack.topic, "partition": ack.partition, "offset": ack.offset}
         sys.stdout.write(json.dumps(values) + "\n")
     elif is_interactive:
-        print(f"line {ack.number}: {ack.topic}[{ack.partition}]@{ack.offset}", flush=True)
+        print(f"line {ack.request_id}: {ack.topic}[{ack.partition}]@{ack.offset}", flush=True)
 
 
-def _print_summary(sender: LineSending, prefix: str) -> None:
+def _print_summary(sender: JsonLinesSender, prefix: str) -> None:
     topic_counts = sorted(sender.acknowledged.items())
     breakdown = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topic_counts)
     total = sender.acknowledged.total()

@@ -21,7 +21,7 @@ from http import HTTPStatus
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.table import ErrorKind
 
-_WRITES = ("POST", "PUT", "PATCH", "DELETE")
+_WRITE_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 
 
 class AttemptVerdict(Enum):
@@ -39,31 +39,35 @@ class AttemptVerdict(Enum):
         return self in (AttemptVerdict.REFUSED, AttemptVerdict.IN_DOUBT)
 
 
-def verdict_of(
-    error: BaseException | None, *, is_declared: bool, follows_doubt: bool = False, trusts_own_status: bool = False
+def classify_attempt(
+    error: BaseException | None,
+    *,
+    is_declared_no_effect: bool,
+    earlier_in_doubt: bool = False,
+    trusts_own_status: bool = False,
 ) -> AttemptVerdict:
     """Apply the module's table. `error` is None if the tool returned or its lookup found the result."""
     if error is None:
         return AttemptVerdict.SUCCESS
-    if is_declared and not follows_doubt:
+    if is_declared_no_effect and not earlier_in_doubt:
         return AttemptVerdict.NO_EFFECT
-    classified = classify(error, trusts_own_status=trusts_own_status)
+    classification = classify(error, trust_user_status=trusts_own_status)
     # A conflict on a retry may mean that the earlier attempt succeeded with the same idempotency key.
-    may_be_own_key = follows_doubt and classified.is_conflict
-    if classified.kind is ErrorKind.REFUSED and not may_be_own_key:
+    may_be_self_conflict = earlier_in_doubt and classification.is_conflict
+    if classification.kind is ErrorKind.REFUSED and not may_be_self_conflict:
         return AttemptVerdict.REFUSED
     return AttemptVerdict.IN_DOUBT
 
 
-def may_show_later(error: BaseException, *, follows_doubt: bool) -> bool:
+def may_appear_later(error: BaseException, *, earlier_in_doubt: bool) -> bool:
     """Whether an empty lookup should be repeated until the settle time has passed.
 
     That is unnecessary after a refusal, because no request is still in flight.
     """
-    return follows_doubt or not classify(error).is_refusal or may_be_lagging_read(error)
+    return earlier_in_doubt or not classify(error).is_refusal or may_be_lagging_read(error)
 
 
 def may_be_lagging_read(error: BaseException) -> bool:
     """Whether the error is a 404 from a read, which may not reflect the tool's write yet."""
     response = classify(error).response
-    return response is not None and response.status == HTTPStatus.NOT_FOUND and response.method not in _WRITES
+    return response is not None and response.status == HTTPStatus.NOT_FOUND and response.method not in _WRITE_METHODS

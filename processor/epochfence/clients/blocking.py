@@ -28,14 +28,14 @@ from epochfence.clients import compensator, gateway, planner
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.compensator import CompensationFunction
 from epochfence.clients.connections import opening as log_connection
-from epochfence.clients.connections.interface import Connection, ConnectionClosedError, Home
+from epochfence.clients.connections.interface import Connection, ConnectionClosedError, OwnerLoop
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.function_runner import ToolFunction
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.planner import Terms
 from epochfence.clients.reading import decision_reader
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.clients.tool_errors.declaration import NoEffectOption
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
@@ -65,7 +65,7 @@ class BlockingConnection:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: Connection) -> None:
         self.connection = connection
-        self.home = Home(loop)
+        self.home = OwnerLoop(loop)
         self._loop = loop
 
     def wait_for(self, work: Coroutine[Any, Any, Value]) -> Value:
@@ -74,7 +74,7 @@ class BlockingConnection:
         Raises MisplacedError in a forked process or in the connection's own thread, where it would deadlock.
         """
         try:
-            self.home.require_this_process()
+            self.home.require_same_process()
             self._require_another_thread()
         except MisplacedError:
             work.close()
@@ -102,13 +102,15 @@ def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnec
     raises the errors of `epochfence.clients.connect`.
     """
     with event_loop() as loop:
-        opened = log_connection.connect(settings)
-        connection = BlockingConnection(loop, asyncio.run_coroutine_threadsafe(opened.__aenter__(), loop).result())
+        context_manager = log_connection.connect(settings)
+        connection = BlockingConnection(
+            loop, asyncio.run_coroutine_threadsafe(context_manager.__aenter__(), loop).result()
+        )
         try:
             yield connection
         finally:
-            if connection.home.is_this_process:
-                asyncio.run_coroutine_threadsafe(opened.__aexit__(None, None, None), loop).result()
+            if connection.home.is_current_process:
+                asyncio.run_coroutine_threadsafe(context_manager.__aexit__(None, None, None), loop).result()
 
 
 @contextmanager
@@ -121,17 +123,17 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     keep_spare_threads()
     loop = asyncio.new_event_loop()
     loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
-    home = Home(loop)
-    ends = threading.Event()
-    thread = threading.Thread(target=_run_until, args=(ends, loop), name="epochfence-clients", daemon=True)
+    owner_loop = OwnerLoop(loop)
+    stop_requested = threading.Event()
+    thread = threading.Thread(target=_run_until, args=(stop_requested, loop), name="epochfence-clients", daemon=True)
     thread.start()
     try:
         yield loop
     finally:
-        if home.is_this_process:
+        if owner_loop.is_current_process:
             # Cancelling the remaining tasks unblocks any threads that are waiting for them.
-            asyncio.run_coroutine_threadsafe(_end_all(), loop).result()
-            ends.set()
+            asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), loop).result()
+            stop_requested.set()
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
             loop.close()
@@ -139,23 +141,23 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 def _require_real_threads() -> None:
     """Reject monkey-patched threading: the loop would share the caller's OS thread, which asyncio forbids."""
-    for part in (threading.get_ident, queue.SimpleQueue, selectors.DefaultSelector):
-        if (name := part.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+    for primitive in (threading.get_ident, queue.SimpleQueue, selectors.DefaultSelector):
+        if (name := primitive.__module__.partition(".")[0]) in ("gevent", "eventlet"):
             raise MisplacedError(
                 f"{name} has patched this program, and a fence or a blocking client needs real threads: run the "
                 "program without the patches, for example in a worker with threads or processes"
             )
 
 
-def _run_until(ends: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
+def _run_until(stop_requested: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
     """Keep restarting the loop, because a tool that calls sys.exit() breaks out of `run_forever`."""
-    while not ends.is_set():
+    while not stop_requested.is_set():
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
 
 
-async def _end_all() -> None:
-    await end_tasks(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
+async def _cancel_other_tasks() -> None:
+    await cancel_and_wait(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
 def waiting(
@@ -164,8 +166,8 @@ def waiting(
     """Wrap a method of the async planner as a blocking method with the same signature."""
 
     @wraps(method)
-    def wait(self: "Planner", /, *args: Parameters.args, **named: Parameters.kwargs) -> Value:
-        return self._connection.wait_for(method(self._planner, *args, **named))
+    def wait(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
+        return self._connection.wait_for(method(self._planner, *args, **kwargs))
 
     return wait
 
@@ -195,7 +197,7 @@ class Planner:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        if self._connection.home.is_this_process:
+        if self._connection.home.is_current_process:
             self.close()
 
     close = waiting(planner.Planner.close)
@@ -225,7 +227,7 @@ class _DispatchClient:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         """Stop the client, and re-raise its error if it failed."""
-        if self._connection.home.is_this_process:
+        if self._connection.home.is_current_process:
             self._connection.wait_for(self._client.__aexit__(kind, error, at))
 
     def run(self) -> None:

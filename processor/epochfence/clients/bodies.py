@@ -18,11 +18,11 @@ from epochfence.system.annotations import written_annotations
 from epochfence.wire.jsonl import canonical_json
 
 
-def must_be_functions(of_tools: Mapping[str, Callable[..., object]]) -> None:
+def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
     """Raise UsageError if a function is not callable or declares an unserializable return type."""
-    for tool, function in of_tools.items():
+    for tool, function in functions_by_tool.items():
         must_be_function(function, f"the function of {tool}")
-        refuse_without_body(function, f"the function of {tool}")
+        require_serializable_return(function, f"the function of {tool}")
 
 
 Body = Any
@@ -46,7 +46,7 @@ def as_bytes(body: Body) -> bytes:
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     try:
-        text = body if isinstance(body, str) else _canonical(body)
+        text = body if isinstance(body, str) else _to_canonical_json(body)
         return text.encode()
     except UnicodeEncodeError:
         raise NoBodyError(body, "it contains half of a surrogate pair") from None
@@ -59,11 +59,11 @@ def as_payload(body: Body) -> bytes | None:
     return as_bytes(body)
 
 
-def _canonical(value: Any) -> str:
+def _to_canonical_json(value: Any) -> str:
     try:
         # The round trip turns keys into strings and tuples into lists, as storing and reloading the value would.
-        text = json.dumps(value, default=_known_to_json)
-        return canonical_json(json.loads(text, object_pairs_hook=_refuse_double_names))
+        text = json.dumps(value, default=_json_default)
+        return canonical_json(json.loads(text, object_pairs_hook=_reject_duplicate_keys))
     except NoBodyError as error:
         raise NoBodyError(value, f"{error.given} in it has no JSON") from None
     except RecursionError:
@@ -72,7 +72,7 @@ def _canonical(value: Any) -> str:
         raise NoBodyError(value, "it contains itself, a number such as NaN, or a name twice") from None
 
 
-def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict, raising ValueError if keys collide as strings, as in {1: …, "1": …}."""
     pairs = list(pairs)
     by_name = dict(pairs)
@@ -81,7 +81,7 @@ def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     return by_name
 
 
-def _known_to_json(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     """The `default` hook of `json.dumps`."""
     # Imported lazily, because Pydantic would double the import time of the clients.
     from pydantic import BaseModel
@@ -89,27 +89,27 @@ def _known_to_json(value: Any) -> Any:
 
     if isinstance(value, BaseModel):
         # Pydantic's warnings would leak field values.
-        return _sets_in_order(value, value.model_dump(mode="json", warnings=False))
+        return _sort_dumped_sets(value, value.model_dump(mode="json", warnings=False))
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__pydantic_serializer__"):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, Set):
-        return _in_order(value)
+        return _sort_by_json(value)
     if isinstance(value, Sequence) and not isinstance(value, bytes | bytearray | memoryview):
         return list(value)
     try:
-        return _sets_in_order(value, to_jsonable_python(value, by_alias=False))
+        return _sort_dumped_sets(value, to_jsonable_python(value, by_alias=False))
     except (PydanticSerializationError, UnicodeDecodeError):
         raise NoBodyError(value) from None
 
 
-def _in_order(items: Iterable[Any]) -> list[Any]:
+def _sort_by_json(items: Iterable[Any]) -> list[Any]:
     """Sort deterministically. A set's iteration order differs between processes."""
-    return [json.loads(text) for text in sorted(map(_canonical, items))]
+    return [json.loads(text) for text in sorted(map(_to_canonical_json, items))]
 
 
-def _sets_in_order(value: Any, dumped: Any) -> Any:
+def _sort_dumped_sets(value: Any, dumped: Any) -> Any:
     """Return `dumped`, Pydantic's JSON form of `value`, with every list that came from a set sorted.
 
     Both are walked in parallel, because only `value` shows which lists were sets.
@@ -117,39 +117,39 @@ def _sets_in_order(value: Any, dumped: Any) -> Any:
     from pydantic import RootModel
 
     if isinstance(value, RootModel):
-        return _sets_in_order(value.root, dumped)
+        return _sort_dumped_sets(value.root, dumped)
     if isinstance(value, Set) and isinstance(dumped, list):
-        return _in_order(dumped)
+        return _sort_by_json(dumped)
     if isinstance(dumped, dict):
         if isinstance(value, Mapping) and len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
             value = dict(zip(dumped, value.values(), strict=True))  # the dump has the keys as text, in the same order
-        part_named: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_attribute, value)
-        return {name: _sets_in_order(part_named(name), item) for name, item in dumped.items()}
+        get_original: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_get_field, value)
+        return {name: _sort_dumped_sets(get_original(name), item) for name, item in dumped.items()}
     if isinstance(value, Sequence) and isinstance(dumped, list) and len(value) == len(dumped):
-        return [_sets_in_order(*pair) for pair in zip(value, dumped, strict=True)]
+        return [_sort_dumped_sets(*pair) for pair in zip(value, dumped, strict=True)]
     return dumped
 
 
-def _attribute(value: Any, name: str) -> Any:
+def _get_field(value: Any, name: str) -> Any:
     return getattr(value, name, None)
 
 
-_checked_functions: "WeakSet[Callable[..., Any]]" = WeakSet()
+_validated_functions: "WeakSet[Callable[..., Any]]" = WeakSet()
 """A cache: planners validate on every call, and resolving annotations is slow."""
 
 
-def refuse_without_body(function: Callable[..., Any], name: str) -> None:
+def require_serializable_return(function: Callable[..., Any], name: str) -> None:
     """Raise UsageError if the function's result could never be serialized. Call this before running it."""
-    called = _routine_of(function)
-    can_be_remembered = inspect.isfunction(called)
-    if can_be_remembered and called in _checked_functions:
+    unwrapped = _unwrap_callable(function)
+    is_cacheable = inspect.isfunction(unwrapped)
+    if is_cacheable and unwrapped in _validated_functions:
         return
-    is_final = _refuse_unfit(called, name)
-    if is_final and can_be_remembered:
-        _checked_functions.add(called)
+    is_conclusive = _validate_return_type(unwrapped, name)
+    if is_conclusive and is_cacheable:
+        _validated_functions.add(unwrapped)
 
 
-def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
+def _unwrap_callable(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function that carries the annotations of a `partial`, a bound method or a callable object."""
     if isinstance(function, partial):
         function = function.func
@@ -160,7 +160,7 @@ def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
+def _validate_return_type(function: Callable[..., Any], name: str) -> bool:
     """Raise UsageError for a generator function or an unserializable return annotation.
 
     Returns False if the annotation cannot be resolved yet, in which case the check must not be cached.
@@ -172,35 +172,35 @@ def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
         return True
     try:
         # Resolve only the return annotation. Parameter types are often imported only under TYPE_CHECKING.
-        answer = SimpleNamespace(__annotations__={"return": written_annotations(function).get("return")})
-        returned = get_type_hints(answer, getattr(function, "__globals__", {}))["return"]
-        unfit = returned is not type(None) and _has_no_json(returned)
+        return_only = SimpleNamespace(__annotations__={"return": written_annotations(function).get("return")})
+        return_type = get_type_hints(return_only, getattr(function, "__globals__", {}))["return"]
+        is_unserializable = return_type is not type(None) and _is_unserializable(return_type)
     except Exception:  # noqa: BLE001 - annotations may not be resolvable at run time
         return False
-    if unfit:
-        shown = returned.__name__ if isinstance(returned, type) else returned
+    if is_unserializable:
+        type_name = return_type.__name__ if isinstance(return_type, type) else return_type
         raise UsageError(
-            f"{name} declares that it returns {shown}, which has no JSON: return "
+            f"{name} declares that it returns {type_name}, which has no JSON: return "
             "bytes, str, None, a dict, a dataclass or a Pydantic model"
         )
     return True
 
 
 @cache
-def _has_no_json(kind: Any) -> bool:
+def _is_unserializable(annotation: Any) -> bool:
     """Whether a type definitely has no JSON form. False for an interface, whose implementations may have one."""
-    if get_origin(kind) in (Awaitable, Coroutine):
-        return _has_no_json(get_args(kind)[-1])
-    if get_origin(kind) in (Union, UnionType):
-        return any(map(_has_no_json, get_args(kind)))
-    if not isinstance(kind, type) or issubclass(kind, Mapping | Sequence | Set | bytearray | memoryview):
+    if get_origin(annotation) in (Awaitable, Coroutine):
+        return _is_unserializable(get_args(annotation)[-1])
+    if get_origin(annotation) in (Union, UnionType):
+        return any(map(_is_unserializable, get_args(annotation)))
+    if not isinstance(annotation, type) or issubclass(annotation, Mapping | Sequence | Set | bytearray | memoryview):
         return False
-    if inspect.isabstract(kind) or getattr(kind, "_is_protocol", False):
+    if inspect.isabstract(annotation) or getattr(annotation, "_is_protocol", False):
         return False
     from pydantic import PydanticSchemaGenerationError, TypeAdapter
 
     try:
-        TypeAdapter(kind)
+        TypeAdapter(annotation)
     except PydanticSchemaGenerationError:
         return True
     return False

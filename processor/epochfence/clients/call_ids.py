@@ -30,7 +30,7 @@ from epochfence.wire.routing import key_of
 
 __all__ = ["for_business_key", "for_step", "key_of", "mint"]
 
-_is_plain = re.compile(r"[A-Za-z0-9:@+=,._~-]+").fullmatch
+_needs_no_quoting = re.compile(r"[A-Za-z0-9:@+=,._~-]+").fullmatch
 
 
 def mint() -> str:
@@ -55,7 +55,7 @@ def for_step(scope: str, step: int | str, tool_call_id: str, ordinal: int = 0) -
     must_be(str, scope=scope, tool_call_id=tool_call_id)
     must_be(int, str, step=step)
     must_be(int, ordinal=ordinal)
-    return _joined("step", scope, str(step), tool_call_id, str(ordinal))
+    return _join_parts("step", scope, str(step), tool_call_id, str(ordinal))
 
 
 def for_business_key(kind: str, *key: str) -> str:
@@ -70,16 +70,16 @@ def for_business_key(kind: str, *key: str) -> str:
     must_be(str, kind=kind)
     for part in key:
         must_be(str, key=part)
-    return _joined("key", kind, *key)
+    return _join_parts("key", kind, *key)
 
 
-def _joined(*parts: str) -> str:
+def _join_parts(*parts: str) -> str:
     """Join the parts unambiguously, and hash the result if it is too long for a call_id."""
     if not all(parts):
         raise UsageError("a part of the call's id is empty, so different calls could get the same id")
     try:
         # A quoted part contains no slash, so different lists of parts give different texts.
-        text = "/".join([part if _is_plain(part) else quote(part, safe=":@+=,-._") for part in parts])
+        text = "/".join([part if _needs_no_quoting(part) else quote(part, safe=":@+=,-._") for part in parts])
     except UnicodeEncodeError:
         raise UsageError("a part of the call's id is not UTF-8") from None
     if len(text) <= MAX_CALL_ID_BYTES:

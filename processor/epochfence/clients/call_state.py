@@ -21,7 +21,6 @@ from typing import NamedTuple
 from epochfence.call_view import CallView, State
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.outcomes import (
-    Answer,
     Cancelled,
     Committed,
     Compensated,
@@ -31,9 +30,10 @@ from epochfence.clients.outcomes import (
     Kept,
     KeptAnswer,
     Permit,
+    PermitOrOutcome,
     Unknown,
 )
-from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, ask, new_id
+from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
@@ -51,21 +51,21 @@ from epochfence.system.bounded_dict import BoundedDict
 
 log = Log()
 
-_WHAT_TO_DO = {
+_HINT_BY_REASON = {
     Reason.MALFORMED: "a value is out of range or missing",
     Reason.OVERSIZED: "arguments or payload are larger than max_body_bytes: store them elsewhere, and send their place",
     Reason.EXPIRED: "the event is older than retention_ms, so its call may be forgotten. Open a new call",
     Reason.MISROUTED: "it is in the wrong partition. Send it with these clients, or use the murmur2 partitioner",
     Reason.UNDECODABLE: "the processor cannot read it. Run `epochfence topics apply`, or start a newer processor",
 }
-_DECISIONS_MAX = 1_000
+_MAX_CACHED_DECISIONS = 1_000
 _SMALL_BODIES_BYTES = 1_000
 """Below this size, stripping a cached decision's bodies is not worth the copy."""
-_LOOKUPS_MAX = 10_000
-_LOOK_BACK_S = 5.0
+_MAX_SCANNED_DECISIONS = 10_000
+_SEARCH_TIMEOUT_S = 5.0
 
 
-class DecisionFacts(NamedTuple):
+class DecisionMetadata(NamedTuple):
     """The parts of a decision that determine the right to start a tool.
 
     `waited_ms` is the time from the event's append to its decision, by the brokers' clocks.
@@ -73,12 +73,12 @@ class DecisionFacts(NamedTuple):
 
     event_id: str
     waited_ms: int
-    released: Dispatch | None
+    dispatch: Dispatch | None
 
 
-def facts_of(committed: CommittedDecision) -> DecisionFacts:
+def to_decision_metadata(committed: CommittedDecision) -> DecisionMetadata:
     event = committed.decision.input
-    return DecisionFacts(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
+    return DecisionMetadata(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
 
 
 class CallHistory:
@@ -92,15 +92,17 @@ class CallHistory:
         self._call_id = call_id
         self._with_reason = with_reason
         self._watch = connection.watch(call_id)
-        self._look_back_s = _LOOK_BACK_S
+        self._search_timeout_s = _SEARCH_TIMEOUT_S
         self._newest: CommittedDecision | None = None
-        self._known: dict[int, CommittedDecision] = {}
+        self._cache: dict[int, CommittedDecision] = {}
         """call_seq -> decision, for the newest incarnation only."""
 
     def __enter__(self) -> "CallHistory":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     def close(self) -> None:
@@ -117,38 +119,38 @@ class CallHistory:
         committed = await self._watch.next()
         if committed.decision.status is not None:
             if self._newest is not None and self._newest.decision.incarnation != committed.decision.incarnation:
-                self._known.clear()
+                self._cache.clear()
             self._newest = committed
-            self._remember(committed)
+            self._cache_decision(committed)
         return committed
 
-    def _remember(self, committed: CommittedDecision) -> None:
+    def _cache_decision(self, committed: CommittedDecision) -> None:
         """Cache a decision. An OK is exempt from the size limit, because it records how the call was closed."""
-        if len(self._known) < _DECISIONS_MAX or committed.decision.outcome is Outcome.OK:
-            self._known[committed.decision.call_seq] = _without_repeated_bodies(committed)
+        if len(self._cache) < _MAX_CACHED_DECISIONS or committed.decision.outcome is Outcome.OK:
+            self._cache[committed.decision.call_seq] = _strip_large_bodies(committed)
 
-    async def ask(self, event: Event, timeout_ms: int) -> Answer:
+    async def submit(self, event: Event, timeout_ms: int) -> PermitOrOutcome:
         """Append an event, wait for its decision, and return the call's resulting state.
 
         Returns `Unknown` if the cluster or the processor does not respond. For other errors, see `resolve_state`.
         """
         # Optional history searches may use at most half of the timeout.
-        self._look_back_s = min(_LOOK_BACK_S, timeout_ms / 2_000)
+        self._search_timeout_s = min(_SEARCH_TIMEOUT_S, timeout_ms / 2_000)
         try:
-            committed = await ask(self._connection, self, event, timeout_ms)
+            committed = await submit_event(self._connection, self, event, timeout_ms)
             if committed.decision.status is None:
-                raise _about_no_call(committed.decision, event)
+                raise _build_no_call_error(committed.decision, event)
             if committed.decision.status is Status.INFLIGHT and committed.decision.dispatch is not None:
                 # The usual case reads nothing more, so it needs no timer.
-                return await self._permit(committed, ours=True)
+                return await self._build_permit(committed, is_own_event=True)
             async with timeout(timeout_ms / 1000):
-                return await self.standing(committed, ours=True)
+                return await self.resolve_state(committed, is_own_event=True)
         except TimeoutError:
             return Unknown(event.call_id, "the event is decided, but the answer of the call could not be read in time")
         except ClusterError as error:
             return Unknown(event.call_id, str(error))
 
-    async def standing(self, committed: CommittedDecision, *, ours: bool = False) -> Answer:
+    async def resolve_state(self, committed: CommittedDecision, *, is_own_event: bool = False) -> PermitOrOutcome:
         """Return the call's state after this decision. `is_own_event`: this client sent the decided event.
 
         Raises:
@@ -159,31 +161,33 @@ class CallHistory:
         """
         decision = committed.decision
         if decision.status is None:
-            raise _about_no_call(decision)
-        if ours and decision.event is EventType.TOOL_CALL and decision.reason is Reason.CONFLICT:
+            raise _build_no_call_error(decision)
+        if is_own_event and decision.event is EventType.TOOL_CALL and decision.reason is Reason.CONFLICT:
             conflict = "already exists with another tool, other arguments or another idempotency key"
-            raise CallConflictError(f"call {decision.call_id!r} {conflict}", await self.standing(committed))
+            raise CallConflictError(f"call {decision.call_id!r} {conflict}", await self.resolve_state(committed))
         if decision.status is Status.CANCELLED:
             return Cancelled(decision.call_id)
         if decision.status is Status.INFLIGHT:
-            return await self._permit(committed, ours)
+            return await self._build_permit(committed, is_own_event)
         if decision.status is Status.COMMITTED:
-            return await self._committed(committed)
-        reason = await self._why_given_up()
+            return await self._resolve_committed(committed)
+        reason = await self._find_abort_reason()
         if decision.status is Status.COMPENSATING:
-            return Compensating(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
-        return Escalated(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
+            return Compensating(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
+        return Escalated(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
 
-    async def _permit(self, committed: CommittedDecision, ours: bool) -> Permit:
+    async def _build_permit(self, committed: CommittedDecision, is_own_event: bool) -> Permit:
         """Build the permit for the live epoch.
 
         The deadline counts from now, because only the planner that opened the epoch knows when it started.
         """
         decision = committed.decision
         dispatch = committed.decision.dispatch
-        incarnation = _incarnation(decision)
+        incarnation = _require_incarnation(decision)
         if dispatch is None:
-            dispatch = next((first.decision.dispatch for first in await self._first_decisions(_has_dispatch)), None)
+            dispatch = next(
+                (earlier.decision.dispatch for earlier in await self._fetch_history_or_cached(_has_dispatch)), None
+            )
         if dispatch is not None:
             key = dispatch.idempotency_key
             timeout_ms = dispatch.timeout_ms
@@ -192,83 +196,89 @@ class CallHistory:
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = ours and committed.decision.dispatch is not None
+        opened_here = is_own_event and committed.decision.dispatch is not None
         return Permit(
             decision.call_id, incarnation, decision.live_epoch, key, timeout_ms, deadline_s, new_id(), opened_here
         )
 
-    async def _committed(self, committed: CommittedDecision) -> Answer:
+    async def _resolve_committed(self, committed: CommittedDecision) -> PermitOrOutcome:
         """Return the outcome of a committed call, fetching earlier decisions if needed."""
         decision = committed.decision
         call_id = decision.call_id
-        incarnation = _incarnation(decision)
+        incarnation = _require_incarnation(decision)
         epoch = decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
-        closed = await self._closed_view(committed)
-        if closed is not None and closed.state is State.KEPT and closed.kept_answer_seq is not None:
-            answer = await self._kept_answer(committed, closed.kept_answer_seq)
-            return KeptAnswer(call_id, incarnation, epoch, answer, seq=decision.commit_seq or 0)
-        if closed is not None and closed.state is State.KEPT:
-            return Kept(call_id, incarnation, decision.live_epoch, await self._why_given_up())
+        closed_view = await self._fetch_closed_view(committed)
+        if closed_view is not None and closed_view.state is State.KEPT and closed_view.kept_answer_seq is not None:
+            result = await self._fetch_kept_result(committed, closed_view.kept_answer_seq)
+            return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
+        if closed_view is not None and closed_view.state is State.KEPT:
+            return Kept(call_id, incarnation, decision.live_epoch, await self._find_abort_reason())
         if decision.committed_by is CommittedBy.COMPENSATION:
-            return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._why_given_up())
-        payload = await self._committed_payload(committed)
+            return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._find_abort_reason())
+        payload = await self._fetch_committed_payload(committed)
         if decision.committed_outcome is Outcome.FAILURE:
             return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
         if payload is None:
             raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
 
-    async def _kept_answer(self, committed: CommittedDecision, seq: int) -> bytes:
+    async def _fetch_kept_result(self, committed: CommittedDecision, seq: int) -> bytes:
         """Fetch a late result whose effect was kept. Decision `seq` carries it as its dispatch's `evidence`."""
-        late = (await self._connection.decision(committed.partition, seq)).decision
-        if late.call_id != self._call_id or late.dispatch is None or late.dispatch.evidence is None:
+        late_decision = (await self._connection.decision(committed.partition, seq)).decision
+        if (
+            late_decision.call_id != self._call_id
+            or late_decision.dispatch is None
+            or late_decision.dispatch.evidence is None
+        ):
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
-        return late.dispatch.evidence
+        return late_decision.dispatch.evidence
 
-    async def _closed_view(self, committed: CommittedDecision) -> CallView | None:
+    async def _fetch_closed_view(self, committed: CommittedDecision) -> CallView | None:
         """Return a view that includes the OK that closed the live epoch, or None if there cannot be one.
 
         Only that OK records whether the effect was undone or kept. If it cannot be read, the state is unknown, and
         ClusterError, LogError or TimeoutError is raised.
         """
         decision = committed.decision
-        is_own_answer = decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
-        if decision.unsettled or is_own_answer:
+        closed_by_tool_result = (
+            decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
+        )
+        if decision.unsettled or closed_by_tool_result:
             return None
-        view = self._view_up_to(committed)
+        view = self._build_view(committed)
         if view.closed_by is not None:
             return view
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.committed_epoch == decision.live_epoch:
-            committing = await self._connection.decision(committed.partition, decision.commit_seq)
-            return self._view_up_to(committed, committing)
+            commit_decision = await self._connection.decision(committed.partition, decision.commit_seq)
+            return self._build_view(committed, commit_decision)
         # A late effect started another epoch after the commit, so the OK is not at `commit_seq`.
-        earlier = await self._search_back(partial(_closes_epoch, decision.live_epoch))
-        view = self._view_up_to(committed)
+        earlier = await self._fetch_history(partial(_closes_epoch, decision.live_epoch))
+        view = self._build_view(committed)
         if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
             return view
-        return self._view_up_to(committed, await self._look_up_closing(committed, decision.commit_seq))
+        return self._build_view(committed, await self._scan_for_closing(committed, decision.commit_seq))
 
-    async def _look_up_closing(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
+    async def _scan_for_closing(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
         """Return the decision that closed the live epoch after the commit, or `committed` if there is none.
 
         This linear scan is the fallback when the connection cannot search, or its search was incomplete.
         """
         for seq in range(commit_seq + 1, committed.decision.seq):
-            if seq > commit_seq + _LOOKUPS_MAX:
+            if seq > commit_seq + _MAX_SCANNED_DECISIONS:
                 raise ClusterError("the decision that says whether the effect was undone or kept was not found")
             later = await self._connection.decision(committed.partition, seq)
             if later.decision.call_id == self._call_id and _closes_epoch(committed.decision.live_epoch, later):
                 return later
         return committed
 
-    def _view_up_to(self, last: CommittedDecision, *more: CommittedDecision) -> CallView:
+    def _build_view(self, last: CommittedDecision, *extra: CommittedDecision) -> CallView:
         """Fold the cached decisions and `extra`, up to and including `last`."""
-        by_seq = {committed.decision.seq: committed.decision for committed in (*self._known.values(), *more, last)}
+        by_seq = {committed.decision.seq: committed.decision for committed in (*self._cache.values(), *extra, last)}
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
-    async def _committed_payload(self, committed: CommittedDecision) -> bytes | None:
+    async def _fetch_committed_payload(self, committed: CommittedDecision) -> bytes | None:
         """Only the committing decision carries the payload. Later ones refer to it by `commit_seq`."""
         decision = committed.decision
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
@@ -276,60 +286,60 @@ class CallHistory:
             return decision.payload
         return (await self._connection.decision(committed.partition, decision.commit_seq)).decision.payload
 
-    async def _why_given_up(self) -> str:
+    async def _find_abort_reason(self) -> str:
         """Return why the first undo was dispatched, or "unknown". An oversized result takes precedence."""
         if self._with_reason:
-            first = await self._first_decisions(_gives_up)
+            history = await self._fetch_history_or_cached(_dispatches_undo)
         else:
-            first = self._known_from_first()
-        return CallView.of(self._call_id, (committed.decision for committed in first)).given_up_why or "unknown"
+            history = self._get_cached_prefix()
+        return CallView.of(self._call_id, (committed.decision for committed in history)).given_up_why or "unknown"
 
     async def read_error_detail(self) -> str:
         """Return the detail text of the event that aborted the call, or "" if it is missing or unreadable."""
-        first = next(filter(_gives_up, await self._first_decisions(_gives_up)), None)
-        return "" if first is None else remark_of(first.decision.input.event_id).detail
+        abort = next(filter(_dispatches_undo, await self._fetch_history_or_cached(_dispatches_undo)), None)
+        return "" if abort is None else remark_of(abort.decision.input.event_id).detail
 
     # ---- earlier decisions -------------------------------------------------------------------------------------------
 
-    async def from_first_decision(self) -> list[DecisionFacts]:
+    async def fetch_decision_metadata(self) -> list[DecisionMetadata]:
         """Return the metadata of all the call's decisions. The list is truncated if some cannot be read."""
         if self._newest is not None and self._newest.decision.call_seq == 1:
-            return [facts_of(self._newest)]  # the usual case: the call has just opened
-        return [facts_of(committed) for committed in await self._first_decisions(lambda _: False)]
+            return [to_decision_metadata(self._newest)]  # the usual case: the call has just opened
+        return [to_decision_metadata(committed) for committed in await self._fetch_history_or_cached(lambda _: False)]
 
-    async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
+    async def _fetch_history_or_cached(self, stop_at: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
         """Like `_fetch_history`, but fall back to the cache on an error or timeout."""
         try:
-            return await self._search_back(enough, self._look_back_s)
+            return await self._fetch_history(stop_at, self._search_timeout_s)
         except (EpochfenceError, TimeoutError) as error:
-            why = str(error) or "it took too long"
-            log.warning("a call's first decisions cannot be read", call_id=self._call_id, why=why)
-            return self._known_from_first()
+            reason = str(error) or "it took too long"
+            log.warning("a call's first decisions cannot be read", call_id=self._call_id, why=reason)
+            return self._get_cached_prefix()
 
-    async def _search_back(
-        self, enough: Callable[[CommittedDecision], bool], within_s: float | None = None
+    async def _fetch_history(
+        self, stop_at: Callable[[CommittedDecision], bool], timeout_s: float | None = None
     ) -> list[CommittedDecision]:
         """Return the call's decisions from the first to the newest, or at least to one that matches `stop_at`.
 
         The list may be shorter if the connection cannot search. Raises TimeoutError, ClusterError or LogError.
         """
-        known = self._known_from_first()
-        if self._newest is None or len(known) >= self._newest.decision.call_seq or any(map(enough, known)):
-            return known
+        cached = self._get_cached_prefix()
+        if self._newest is None or len(cached) >= self._newest.decision.call_seq or any(map(stop_at, cached)):
+            return cached
         if not isinstance(self._connection, LooksBack):
-            return known
-        async with timeout(within_s):
-            before = await self._connection.decisions_before(self._newest, enough)
+            return cached
+        async with timeout(timeout_s):
+            before = await self._connection.decisions_before(self._newest, stop_at)
         for committed in before:
-            self._remember(committed)
-        return self._known_from_first()
+            self._cache_decision(committed)
+        return self._get_cached_prefix()
 
-    def _known_from_first(self) -> list[CommittedDecision]:
+    def _get_cached_prefix(self) -> list[CommittedDecision]:
         """Return the cached decisions from call_seq 1 up to the first gap."""
-        return [self._known[number] for number in takewhile(self._known.__contains__, count(1))]
+        return [self._cache[call_seq] for call_seq in takewhile(self._cache.__contains__, count(1))]
 
 
-def _without_repeated_bodies(committed: CommittedDecision) -> CommittedDecision:
+def _strip_large_bodies(committed: CommittedDecision) -> CommittedDecision:
     """Drop large arguments and evidence from any decision but the call's first, to save memory.
 
     Every dispatch repeats the arguments, and an undo may be retried for days.
@@ -347,7 +357,7 @@ def _has_dispatch(committed: CommittedDecision) -> bool:
     return committed.decision.dispatch is not None
 
 
-def _gives_up(committed: CommittedDecision) -> bool:
+def _dispatches_undo(committed: CommittedDecision) -> bool:
     return committed.decision.dispatch is not None and committed.decision.dispatch.action is Action.COMPENSATE
 
 
@@ -358,19 +368,19 @@ def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
     return is_accepted_ok and decision.live_epoch == epoch
 
 
-def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
+def _build_no_call_error(decision: Decision, event: Event | None = None) -> Exception:
     """Build the error for a decision without call state: the event was rejected, or the call does not exist."""
-    what_to_do = _WHAT_TO_DO.get(decision.reason)
-    if what_to_do is None:
+    hint = _HINT_BY_REASON.get(decision.reason)
+    if hint is None:
         return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")
     if event is not None and decision.reason is Reason.MALFORMED:
-        wrong = fault(event, decision.input.timestamp_ms, Parameters())
-        if wrong is not None:
-            what_to_do += f": {wrong.why}"
-    return CallRefusedError(decision.call_id, decision.reason, what_to_do)
+        violation = fault(event, decision.input.timestamp_ms, Parameters())
+        if violation is not None:
+            hint += f": {violation.why}"
+    return CallRefusedError(decision.call_id, decision.reason, hint)
 
 
-def _incarnation(decision: Decision) -> int:
+def _require_incarnation(decision: Decision) -> int:
     assert decision.incarnation is not None, "only a CANCELLED call has none"
     return decision.incarnation
 
@@ -378,44 +388,44 @@ def _incarnation(decision: Decision) -> int:
 # ---- the right to start a tool ----------------------------------------------------------------------------------
 # `epochfence.protocol.conventions.right_to_start` has the rule.
 
-_LEFT_MAX = 100_000
+_MAX_ABANDONED = 100_000
 
 
-def opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
+def new_opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
     """Return an event_id for a ToolCall whose sender runs the tool itself.
 
     The id encodes how long the sender waits for the decision. With `finishes`, it also marks the call for forward
     recovery: if its outcome is in doubt, it is completed instead of undone.
     """
-    why = opening_why(answer_timeout_ms)
+    reason = opening_why(answer_timeout_ms)
     if finishes:
-        why += f"\n{FINISH_DETAIL}"
-    return new_id(why)
+        reason += f"\n{FINISH_DETAIL}"
+    return new_id(reason)
 
 
-def asking_id() -> str:
+def new_start_claim_id() -> str:
     """Return an event_id for a state query that also claims the right to start."""
     return new_id(ASKING_WHY)
 
 
-class AbandonedRights:
+class AbandonedStartRights:
     """Ids of this process's events that may hold the right to start, but whose callers have stopped waiting.
 
     The next caller to request the same call, over any connection, inherits the right. Thread-safe.
     """
 
     def __init__(self) -> None:
-        self._event_ids: BoundedDict[str, None] = BoundedDict(_LEFT_MAX)
+        self._event_ids: BoundedDict[str, None] = BoundedDict(_MAX_ABANDONED)
 
-    def leave(self, event_ids: Iterable[str]) -> None:
+    def add(self, event_ids: Iterable[str]) -> None:
         """Add events. Beyond the size limit the oldest are evicted, and their calls simply time out."""
         for event_id in event_ids:
             self._event_ids[event_id] = None
 
-    def has(self, event_id: str) -> bool:
+    def contains(self, event_id: str) -> bool:
         return event_id in self._event_ids
 
-    def take(self, event_id: str) -> bool:
+    def claim(self, event_id: str) -> bool:
         """Take over an abandoned event's right. Returns True to at most one caller."""
         # `pop` is atomic. Stored values are None, and `self` is the sentinel for a missing key.
         return self._event_ids.pop(event_id, self) is None
@@ -425,5 +435,5 @@ class AbandonedRights:
         self._event_ids.clear()
 
 
-ABANDONED = AbandonedRights()
-os.register_at_fork(after_in_child=ABANDONED.clear)
+ABANDONED_START_RIGHTS = AbandonedStartRights()
+os.register_at_fork(after_in_child=ABANDONED_START_RIGHTS.clear)

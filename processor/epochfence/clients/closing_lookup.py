@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from epochfence.call_view.progress import ends_call
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.closings import Closer, closing_of
@@ -16,24 +16,24 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType
 
 
-async def find_last_step(connection: Connection, later: CommittedDecision) -> Decision | None:
+async def find_last_transition(connection: Connection, later: CommittedDecision) -> Decision | None:
     """Return the last decision before `later` that closed its committed call or started a new epoch.
 
     Returns None if that decision cannot be found any more. Raises ClusterError if a retry may succeed.
     """
-    call = later.decision
-    assert call.commit_seq is not None, "the call is committed"
-    if call.live_epoch == call.committed_epoch:
+    state = later.decision
+    assert state.commit_seq is not None, "the call is committed"
+    if state.live_epoch == state.committed_epoch:
         with suppress(LogError):
-            return (await connection.decision(later.partition, call.commit_seq)).decision
+            return (await connection.decision(later.partition, state.commit_seq)).decision
         return None
     # A clean-up (the undo of a late effect) started another epoch after the commit, and only a search can find it. On a
     # busy log the search times out every time, so its errors are not worth a retry.
     with suppress(EpochfenceError):
-        earlier = await reader_of(connection).decisions_before(later, lambda _: False)
-        for found in reversed(earlier):
-            if found.decision.dispatch is not None or ends_call(found.decision):
-                return found.decision
+        earlier = await as_log_reader(connection).decisions_before(later, lambda _: False)
+        for committed in reversed(earlier):
+            if committed.decision.dispatch is not None or ends_call(committed.decision):
+                return committed.decision
     return None
 
 
@@ -41,10 +41,10 @@ async def may_be_kept_by_operator(connection: Connection, later: CommittedDecisi
     """Return True if an operator kept the call's effect before `later`, or if that cannot be determined."""
     if later.decision.commit_seq is None:
         return False
-    step = await find_last_step(connection, later)
-    if step is None:
+    transition = await find_last_transition(connection, later)
+    if transition is None:
         return True
-    if step.event is not EventType.COMPENSATION:
+    if transition.event is not EventType.COMPENSATION:
         return False
-    closing = closing_of(step)
+    closing = closing_of(transition)
     return closing.effect_stays and closing.by is Closer.PERSON

@@ -9,7 +9,7 @@ from epochfence.logger import Log, Throttle
 from epochfence.system.backoff import backoffs
 
 log = Log()
-_missing_rights = Throttle()
+_permission_warning_throttle = Throttle()
 
 Result = TypeVar("Result")
 
@@ -17,7 +17,7 @@ RETRY_FIRST_S = 0.1
 RETRY_MAX_S = 5.0
 
 
-def pauses_s() -> Iterator[float]:
+def retry_delays_s() -> Iterator[float]:
     """Return an endless series of delays that double up to RETRY_MAX_S."""
     return backoffs(RETRY_FIRST_S, RETRY_MAX_S)
 
@@ -27,11 +27,11 @@ async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
 
     Use this for events that must not be lost as long as the process is alive.
     """
-    pauses = pauses_s()
+    delays_s = retry_delays_s()
     while True:
         try:
             return await action()
         except (ClusterError, AccessError) as error:
-            if isinstance(error, AccessError) and _missing_rights.admit():
+            if isinstance(error, AccessError) and _permission_warning_throttle.admit():
                 log.warning("waiting for a right", why=str(error))
-            await asyncio.sleep(next(pauses))
+            await asyncio.sleep(next(delays_s))

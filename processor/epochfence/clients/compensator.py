@@ -17,14 +17,20 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from epochfence.clients.attention import Attention, AttentionFunction, log_options
-from epochfence.clients.bodies import Body, as_payload, must_be_functions
+from epochfence.clients.attention import AlertNotifier, AttentionFunction, log_options
+from epochfence.clients.bodies import Body, as_payload, validate_tool_functions
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.connections.interface import Batch, Connection, home_of
+from epochfence.clients.connections.interface import Batch, Connection, get_owner_loop
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
-from epochfence.clients.function_runner import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
-from epochfence.clients.journal.grouped import Grouped
-from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, ErasesAnswers
+from epochfence.clients.function_runner import (
+    FunctionOutcome,
+    append_error_detail,
+    run_and_capture,
+    should_record_messages,
+    warn_unknown_outcome,
+)
+from epochfence.clients.journal.grouped import BatchWriter
+from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, SupportsErase
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
@@ -46,14 +52,14 @@ from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
-REMEMBER_MS = 30 * 24 * 3600 * 1000
+JOURNAL_RETENTION_MS = 30 * 24 * 3600 * 1000
 """How long completed undos stay in the journal. If a call is still unsettled then, its undo may run again."""
-_FORGET_EVERY_MS = 3600 * 1000
-_ACCEPTED = (Verdict.COMMIT, Verdict.SETTLE)
-_KEEPS_FAILING = 3
+_PRUNE_INTERVAL_MS = 3600 * 1000
+_ACCEPTED_VERDICTS = (Verdict.COMMIT, Verdict.SETTLE)
+_LOG_ERROR_FROM_ATTEMPT = 3
 """A threshold rather than an exact match, because a late result can supersede an attempt."""
-_MOST_FAILING = 10_000
-OTHERS_FIRST_MS = 3_000
+_MAX_FAILING_KEYS = 10_000
+OWNER_HEAD_START_MS = 3_000
 """How long other compensators wait, so that the process that made a call can undo it first."""
 
 
@@ -170,7 +176,7 @@ class Compensator(DispatchLoop):
         grace_ms: int = GRACE_MS,
     ) -> None:
         if isinstance(handlers, Mapping):
-            must_be_functions(handlers)
+            validate_tool_functions(handlers)
         else:
             must_be_function(handlers, "handlers")
         if on_attention is not None:
@@ -183,62 +189,64 @@ class Compensator(DispatchLoop):
         self._journal = journal
         self._retry_first_ms = retry_first_ms
         self._retry_max_ms = retry_max_ms
-        self._is_ours = is_ours
+        self._owns_call = is_ours
         self._policy = policy or RecoveryPolicy()
         self._grace_ms = grace_ms
-        self._attention = Attention(connection, on_attention, self._alerts_for, self._moved.set, self._policy)
-        self._owed: frozenset[str] | None = None
+        self._alerts = AlertNotifier(
+            connection, on_attention, self._should_alert_for, self._positions_changed.set, self._policy
+        )
+        self._calls_to_drain: frozenset[str] | None = None
         """The calls to undo before shutting down. None until shutdown starts."""
-        self._warned: set[str] = set()
-        self._failing: BoundedDict[str, None] = BoundedDict(_MOST_FAILING)
-        self._unread: dict[str, Compensation] = {}
+        self._warned_tools: set[str] = set()
+        self._logged_failing_keys: BoundedDict[str, None] = BoundedDict(_MAX_FAILING_KEYS)
+        self._undecided_events: dict[str, Compensation] = {}
         """event_id -> sent event with a payload. Retained in case the processor rejects it as oversized."""
         self._keys_with_payload: dict[str, str] = {}
         """execution_id -> journal key whose payload can be erased once the processor accepts the OK."""
         self._keys_to_erase: list[str] = []
-        self._forgot_at_ms = 0
-        self._written_before: dict[tuple[str, int], int] = {}
+        self._pruned_at_ms = 0
+        self._offsets_at_start: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> last offset that the connection wrote before this compensator started."""
-        self._decided: dict[tuple[str, int], int] = {}
+        self._decided_offsets: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> offset of the last event whose decision has been read."""
-        self._awaited: dict[tuple[str, int], int] = {}
+        self._awaited_offsets: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> offset that `_decided_offsets` must reach before shutdown."""
 
     def register(self, tool: str, function: CompensationFunction) -> None:
         """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
         must_be(str, tool=tool)
-        must_be_functions({tool: function})
+        validate_tool_functions({tool: function})
         self._registered[tool] = function
-        home = home_of(self._connection)
-        if home is None:
-            self._start_calls_of(tool)
+        owner_loop = get_owner_loop(self._connection)
+        if owner_loop is None:
+            self._requeue_tool(tool)
         else:
-            home.loop.call_soon_threadsafe(self._start_calls_of, tool)
+            owner_loop.loop.call_soon_threadsafe(self._requeue_tool, tool)
 
     def undoes(self, decisions_topic_id: str, tool: str) -> bool:
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
-        return self._connection.decisions_topic_id == decisions_topic_id and self._handler(tool) is not None
+        return self._connection.decisions_topic_id == decisions_topic_id and self._get_handler(tool) is not None
 
     # ---- called by the recovery policy -------------------------------------------------------------------------------
 
     def reopen(self, released: CommittedDecision) -> None:
         """Retry the dispatch of this decision, although the processor has escalated its call."""
-        self._open.take(released)
+        self._dispatches.apply(released)
 
     def postpone(self, run: CompensationRun) -> None:
         """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
-        opened = self._open.under_token(run.call_id, run.token)
+        open_dispatch = self._dispatches.get(run.call_id, run.token)
         waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
-        if opened is not None and (run.call_id, run.token) not in waiting:
-            self._enqueue(opened)
+        if open_dispatch is not None and (run.call_id, run.token) not in waiting:
+            self._enqueue(open_dispatch)
 
     def abandon(self, run: CompensationRun) -> None:
         """Drop the attempt's dispatch without reporting an outcome."""
-        self._open.leave(run.call_id, run.token)
+        self._dispatches.discard(run.call_id, run.token)
 
     def spawn(self, work: Coroutine[Any, Any, None], *, delays_end: bool = True) -> "asyncio.Task[None]":
         """Start a background task whose failure stops the compensator. With `delays_end`, shutdown waits for it."""
-        return self._start_task(work) if delays_end else self._spawned(work)
+        return self._start_background_task(work) if delays_end else self._spawn_supervised(work)
 
     # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
@@ -248,43 +256,49 @@ class Compensator(DispatchLoop):
         Waits out cluster outages. Raises UsageError if a topic is missing or access is denied, and LogError if the log
         is inconsistent. Journal errors propagate.
         """
-        _RUNNING.add(self)
+        _RUNNING_COMPENSATORS.add(self)
         try:
             await super().run()
         finally:
-            _RUNNING.discard(self)
+            _RUNNING_COMPENSATORS.discard(self)
 
-    async def _begin(self) -> Mapping[int, int]:
-        self._written_before = dict(self._connection.written)
+    async def _open_journal(self) -> Mapping[int, int]:
+        self._offsets_at_start = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
         owner = self.name + self._policy.positions_suffix
-        self._keys: DoneJournal = await in_thread(self._journal.done_keys, topic_id, owner)
-        self._looking: Grouped[str, Done | None] = Grouped(self._keys.done)
-        self._finishing: Grouped[tuple[Done, int], Done] = Grouped(self._record_done)
-        positions = await in_thread(self._keys.positions)
-        self._attention.begin_at(positions)
+        self._done_journal: DoneJournal = await in_thread(self._journal.done_keys, topic_id, owner)
+        self._done_reader: BatchWriter[str, Done | None] = BatchWriter(self._done_journal.done)
+        self._done_writer: BatchWriter[tuple[Done, int], Done] = BatchWriter(self._record_done)
+        positions = await in_thread(self._done_journal.positions)
+        self._alerts.resume_from(positions)
         return positions
 
     def _needs_finished_calls(self) -> bool:
-        return self._attention.needs_finished_calls
+        return self._alerts.needs_finished_calls
 
     def _tool_prefix(self) -> str:
         return self._policy.tool_prefix()
 
-    async def _settle_earlier_starts(self) -> None:
+    async def _recover(self) -> None:
         """Log the backlog of undos. Their dispatches are still open, so they are scheduled as usual."""
-        owed = Counter(opened.tool for opened in self._open if self._handler(opened.tool) is not None)
-        if owed:
+        pending = Counter(
+            open_dispatch.tool
+            for open_dispatch in self._dispatches
+            if self._get_handler(open_dispatch.tool) is not None
+        )
+        if pending:
             message = "the compensator undoes calls that were given up before it started"
-            log.warning(message, name=self.name, calls=dict(owed))
-        self._policy.on_start([opened for opened in self._open if self._handler(opened.tool) is None])
+            log.warning(message, name=self.name, calls=dict(pending))
+        self._policy.on_start(
+            [open_dispatch for open_dispatch in self._dispatches if self._get_handler(open_dispatch.tool) is None]
+        )
 
-    async def _end(self) -> None:
+    async def _close(self) -> None:
         """Stop sending alerts, and wait for the journal's last reads and writes."""
         await self._policy.close()
-        await self._attention.close()
-        await self._looking.close()
-        await self._finishing.close()
+        await self._alerts.close()
+        await self._done_reader.close()
+        await self._done_writer.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
         """Save the read positions, erase accepted payloads, and periodically prune the journal.
@@ -292,18 +306,20 @@ class Compensator(DispatchLoop):
         The positions never advance past an undelivered alert.
         """
         now_ms = self._connection.now_ms()
-        await in_thread(self._keys.move, self._attention.held(self._policy.held(positions)))
+        await in_thread(
+            self._done_journal.move, self._alerts.hold_back_positions(self._policy.hold_back_positions(positions))
+        )
         keys = list(self._keys_to_erase)
-        if keys and isinstance(self._keys, ErasesAnswers):
-            await in_thread(self._keys.erase, keys)
+        if keys and isinstance(self._done_journal, SupportsErase):
+            await in_thread(self._done_journal.erase, keys)
         del self._keys_to_erase[: len(keys)]
-        if now_ms - self._forgot_at_ms > _FORGET_EVERY_MS:
-            self._forgot_at_ms = now_ms
-            await in_thread(self._keys.forget, now_ms - REMEMBER_MS)
+        if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
+            self._pruned_at_ms = now_ms
+            await in_thread(self._done_journal.forget, now_ms - JOURNAL_RETENTION_MS)
 
     # ---- draining at shutdown ----------------------------------------------------------------------------------------
 
-    async def _finish_work(self) -> None:
+    async def _drain(self) -> None:
         """Undo the calls aborted so far, before shutting down.
 
         1. Wait for the decisions on all events written over this connection. A planner that has just closed may have
@@ -313,144 +329,167 @@ class Compensator(DispatchLoop):
         """
         await self._wait_until(lambda: self._caught_up)
         await self._policy.before_stopping()
-        self._awaited = {
-            place: offset
-            for place, offset in self._connection.written.items()
+        self._awaited_offsets = {
+            topic_partition: offset
+            for topic_partition, offset in self._connection.written.items()
             # Decisions about older events may lie before the position where this compensator began to read.
-            if offset > self._written_before.get(place, -1)
+            if offset > self._offsets_at_start.get(topic_partition, -1)
         }
         await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
-        self._owed = frozenset(opened.call_id for opened in self._open)
-        self._start_only(None if self._policy.has_dependent_undos else self._owed)
+        self._calls_to_drain = frozenset(open_dispatch.call_id for open_dispatch in self._dispatches)
+        self._start_draining(None if self._policy.has_dependent_undos else self._calls_to_drain)
         self._policy.on_stopping()
-        await self._wait_until(lambda: not self._calls_to_undo())
-        await self._attention.finish()
+        await self._wait_until(lambda: not self._count_pending_undos())
+        await self._alerts.flush()
 
     def _has_read_awaited_decisions(self) -> bool:
-        return all(self._decided.get(place, -1) >= offset for place, offset in self._awaited.items())
+        return all(
+            self._decided_offsets.get(topic_partition, -1) >= offset
+            for topic_partition, offset in self._awaited_offsets.items()
+        )
 
-    def _calls_to_undo(self) -> int:
-        owed = (opened for opened in self._open if self._owed is None or opened.call_id in self._owed)
+    def _count_pending_undos(self) -> int:
+        pending = (
+            open_dispatch
+            for open_dispatch in self._dispatches
+            if self._calls_to_drain is None or open_dispatch.call_id in self._calls_to_drain
+        )
         return sum(
-            self._handler(opened.tool) is not None and not self._policy.leaves_to_others(opened.call_id)
-            for opened in owed
+            self._get_handler(open_dispatch.tool) is not None
+            and not self._policy.can_leave_pending(open_dispatch.call_id)
+            for open_dispatch in pending
         )
 
     def _log_remaining_work(self) -> None:
         """Warn at shutdown if undos are pending, or if undecided events may still dispatch one."""
-        calls = self._calls_to_undo()
-        if calls:
-            what = "the compensator stops before all calls are undone"
+        pending_count = self._count_pending_undos()
+        if pending_count:
+            problem = "the compensator stops before all calls are undone"
         elif not self._has_read_awaited_decisions():
-            what = "the compensator stops before all events are decided, and some calls may still have to be undone"
+            problem = "the compensator stops before all events are decided, and some calls may still have to be undone"
         else:
             return
-        what_to_do = "start it again with the same journal"
-        log.warning(f"{what}: {what_to_do}", name=self.name, calls=calls)
+        hint = "start it again with the same journal"
+        log.warning(f"{problem}: {hint}", name=self.name, calls=pending_count)
 
     # ---- running an undo ---------------------------------------------------------------------------------------------
 
-    def _wait_s(self, opened: OpenDispatch) -> float:
+    def _start_delay_s(self, open_dispatch: OpenDispatch) -> float:
         """Combine the head start of the process that made the call with an exponential retry backoff."""
-        usual_ms = 0 if opened.attempt < 2 else backoff(opened.attempt - 2, self._retry_first_ms, self._retry_max_ms)
-        return self._policy.backoff_ms(opened, self._maker_first_ms(opened), usual_ms) / 1000
+        default_backoff_ms = (
+            0
+            if open_dispatch.attempt < 2
+            else backoff(open_dispatch.attempt - 2, self._retry_first_ms, self._retry_max_ms)
+        )
+        return (
+            self._policy.backoff_ms(open_dispatch, self._remaining_head_start_ms(open_dispatch), default_backoff_ms)
+            / 1000
+        )
 
-    def _maker_first_ms(self, opened: OpenDispatch) -> int:
-        if self._is_ours is None or self._is_ours(opened.call_id):
+    def _remaining_head_start_ms(self, open_dispatch: OpenDispatch) -> int:
+        if self._owns_call is None or self._owns_call(open_dispatch.call_id):
             return 0
-        passed_ms = max(self._connection.now_ms() - opened.decided_at_ms, 0)
-        return max(min(OTHERS_FIRST_MS, opened.timeout_ms // 2) - passed_ms, 0)
+        elapsed_ms = max(self._connection.now_ms() - open_dispatch.decided_at_ms, 0)
+        return max(min(OWNER_HEAD_START_MS, open_dispatch.timeout_ms // 2) - elapsed_ms, 0)
 
-    def _alerts_for(self, tool: str) -> bool:
-        return self._has_function(tool) or self._policy.also_alerts_for(tool)
+    def _should_alert_for(self, tool: str) -> bool:
+        return self._has_handler(tool) or self._policy.also_alerts_for(tool)
 
-    def _has_function(self, tool: str) -> bool:
-        return self._handler(tool) is not None
+    def _has_handler(self, tool: str) -> bool:
+        return self._get_handler(tool) is not None
 
-    def _handler(self, tool: str) -> CompensationFunction | None:
+    def _get_handler(self, tool: str) -> CompensationFunction | None:
         if tool in self._registered:
             return self._registered[tool]
         if isinstance(self._handlers, Mapping):
             return self._handlers.get(tool)
         return self._handlers
 
-    async def _act_on(self, opened: OpenDispatch) -> None:
+    async def _handle_dispatch(self, open_dispatch: OpenDispatch) -> None:
         """Resend the journaled OK if this undo has already completed. Otherwise run it."""
-        function = self._handler(opened.tool)
+        function = self._get_handler(open_dispatch.tool)
         if function is None:
-            self._warn_of(opened.tool)
+            self._warn_unknown_tool(open_dispatch.tool)
             return
-        dispatch = await self._dispatch(opened)
-        done = await self._looking.do(dispatch.idempotency_key)
+        dispatch = await self._load_dispatch(open_dispatch)
+        done = await self._done_reader.submit(dispatch.idempotency_key)
         if done is not None:
-            self._erase_later(done)
-            await self._answer(opened, done.execution_id, Outcome.OK, done.payload)
-        elif self._open.under_token(opened.call_id, opened.token) is not None:
-            await self._compensate(function, opened, dispatch)
+            self._erase_payload_once_accepted(done)
+            await self._report_outcome(open_dispatch, done.execution_id, Outcome.OK, done.payload)
+        elif self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not None:
+            await self._compensate(function, open_dispatch, dispatch)
 
-    def _erase_later(self, done: Done) -> None:
+    def _erase_payload_once_accepted(self, done: Done) -> None:
         if done.payload:
             self._keys_with_payload[done.execution_id] = done.key
 
-    def _record_done(self, done_at_ms: Sequence[tuple[Done, int]]) -> list[Done]:
+    def _record_done(self, timestamped_entries: Sequence[tuple[Done, int]]) -> list[Done]:
         """Journal a batch of (entry, time in ms) at its last time. Return the stored entries: first write wins."""
-        return self._keys.finish([done for done, _ in done_at_ms], done_at_ms[-1][1])
+        return self._done_journal.finish([done for done, _ in timestamped_entries], timestamped_entries[-1][1])
 
-    def _warn_of(self, tool: str) -> None:
-        if tool not in self._warned:
-            self._warned.add(tool)
+    def _warn_unknown_tool(self, tool: str) -> None:
+        if tool not in self._warned_tools:
+            self._warned_tools.add(tool)
             log.warning("this compensator has no function for the tool, and ignores its calls", tool=tool)
 
-    async def _compensate(self, function: CompensationFunction, opened: OpenDispatch, dispatch: Dispatch) -> None:
+    async def _compensate(
+        self, function: CompensationFunction, open_dispatch: OpenDispatch, dispatch: Dispatch
+    ) -> None:
         """Run one undo attempt, journal it if it succeeded, and report the outcome."""
         execution_id = new_id()
         run = CompensationRun(
-            opened.call_id,
-            opened.tool,
+            open_dispatch.call_id,
+            open_dispatch.tool,
             dispatch.arguments,
             dispatch.evidence,
-            opened.token,
+            open_dispatch.token,
             dispatch.idempotency_key,
             dispatch.call_idempotency_key or "",
             execution_id,
-            self._deadline_s(opened),
-            opened.attempt,
+            self._deadline_s(open_dispatch),
+            open_dispatch.attempt,
         )
         try:
-            outcome, payload, why = await _run(function, run, records_messages(self._connection))
+            outcome, payload, reason = await _run_undo(function, run, should_record_messages(self._connection))
         except NoAnswer:
             # Shutdown may no longer need to wait for this call.
             self._changed.set()
             return
         if outcome is Outcome.OK:
             done = Done(dispatch.idempotency_key, execution_id, payload)
-            first_done = await self._finishing.do((done, self._connection.now_ms()))
+            stored = await self._done_writer.submit((done, self._connection.now_ms()))
             # If another compensator journaled this key first, report its execution and payload.
-            execution_id = first_done.execution_id
-            payload = first_done.payload
-            self._erase_later(first_done)
-        elif opened.attempt >= _KEEPS_FAILING and not why.startswith((Why.REFUSED, Why.NO_UNDO)):
-            self._log_once_as_failing(run, dispatch.idempotency_key, why)
-        await self._answer(opened, execution_id, outcome, payload, why)
+            execution_id = stored.execution_id
+            payload = stored.payload
+            self._erase_payload_once_accepted(stored)
+        elif open_dispatch.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((Why.REFUSED, Why.NO_UNDO)):
+            self._log_repeated_failure(run, dispatch.idempotency_key, reason)
+        await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
 
-    def _log_once_as_failing(self, run: CompensationRun, key: str, why: str) -> None:
-        if key in self._failing:
+    def _log_repeated_failure(self, run: CompensationRun, key: str, reason: str) -> None:
+        if key in self._logged_failing_keys:
             return
-        self._failing[key] = None
-        see = command("audit timeline", run.call_id, log_options(self._connection))
-        log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
+        self._logged_failing_keys[key] = None
+        audit_command = command("audit timeline", run.call_id, log_options(self._connection))
+        log.error(
+            "an undo keeps failing",
+            tool=run.tool,
+            call_id=run.call_id,
+            why=reason.partition("\n")[0],
+            see=audit_command,
+        )
 
     # ---- reporting outcomes ------------------------------------------------------------------------------------------
 
-    async def _answer(
-        self, opened: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, why: str = ""
+    async def _report_outcome(
+        self, open_dispatch: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, reason: str = ""
     ) -> None:
         """Send a Compensation under the dispatch's token. `reason` explains a failed or unknown outcome."""
         event = Compensation(
-            new_id(why),
-            opened.call_id,
-            opened.token.epoch,
-            opened.token.incarnation,
+            new_id(reason),
+            open_dispatch.call_id,
+            open_dispatch.token.epoch,
+            open_dispatch.token.incarnation,
             execution_id,
             outcome,
             payload,
@@ -462,7 +501,7 @@ class Compensator(DispatchLoop):
     async def _send(self, event: Compensation) -> None:
         """Append the event, retrying until it is acknowledged. Drop the payload if it is too large."""
         if event.payload is not None:
-            self._unread[event.event_id] = event
+            self._undecided_events[event.event_id] = event
         try:
             await retry(lambda: self._connection.append(event))
         except TooLargeError as error:
@@ -472,62 +511,62 @@ class Compensator(DispatchLoop):
             await self._send_without_payload(event)
 
     async def _send_without_payload(self, event: Compensation) -> None:
-        self._unread.pop(event.event_id, None)
+        self._undecided_events.pop(event.event_id, None)
         await self._send(replace(event, event_id=new_id(), payload=None))
 
-    def _take(self, batch: Batch) -> None:
-        super()._take(batch)
+    def _on_batch_applied(self, batch: Batch) -> None:
+        super()._on_batch_applied(batch)
         if batch.caught_up:
-            self._attention.tell()
+            self._alerts.start_delivery()
             self._policy.on_caught_up()
 
-    def _read_back(self, committed: CommittedDecision) -> None:
+    def _on_decision(self, committed: CommittedDecision) -> None:
         """Track the decided input offsets, and follow up on this compensator's own events.
 
         An accepted event's payload can be erased from the journal. An oversized event is resent without its payload.
         """
-        self._attention.take(committed)
-        self._policy.take(committed)
+        self._alerts.apply(committed)
+        self._policy.apply(committed)
         decision = committed.decision
-        self._decided[decision.input.topic, decision.input.partition] = decision.input.offset
+        self._decided_offsets[decision.input.topic, decision.input.partition] = decision.input.offset
         # A checkpoint also covers the decisions that the reader skipped.
         if decision.checkpoint is not None:
             for position in decision.checkpoint.inputs:
-                self._decided[position.topic, committed.partition] = position.next_offset - 1
-        if decision.verdict in _ACCEPTED:
+                self._decided_offsets[position.topic, committed.partition] = position.next_offset - 1
+        if decision.verdict in _ACCEPTED_VERDICTS:
             key = self._keys_with_payload.pop(decision.execution_id or "", None)
             if key:
                 self._keys_to_erase.append(key)
-        event = self._unread.get(decision.input.event_id)
+        event = self._undecided_events.get(decision.input.event_id)
         if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
             return
-        del self._unread[event.event_id]
+        del self._undecided_events[event.event_id]
         if decision.reason is Reason.OVERSIZED:
             log.warning("an answer is larger than max_body_bytes", call_id=event.call_id)
-            self._start_task(self._send_without_payload(event))
+            self._start_background_task(self._send_without_payload(event))
 
 
-_RUNNING: set[Compensator] = set()
-os.register_at_fork(after_in_child=_RUNNING.clear)
+_RUNNING_COMPENSATORS: set[Compensator] = set()
+os.register_at_fork(after_in_child=_RUNNING_COMPENSATORS.clear)
 
 
-class MissingCompensators:
+class MissingCompensatorCheck:
     """Warns when a tool runs without a compensator, since any call may be aborted and need an undo.
 
     Only compensators in this process are visible. `compensated_elsewhere` disables the check.
     """
 
-    def __init__(self, connection: Connection, elsewhere: bool) -> None:
+    def __init__(self, connection: Connection, compensated_elsewhere: bool) -> None:
         self._decisions_topic_id = connection.decisions_topic_id
-        self._elsewhere = elsewhere
-        self._known: set[str] = set()
+        self._compensated_elsewhere = compensated_elsewhere
+        self._checked_tools: set[str] = set()
 
-    def look_for(self, tool: str) -> None:
+    def warn_if_missing(self, tool: str) -> None:
         """Warn, once for each tool, if no compensator in this process undoes the tool."""
-        if self._elsewhere or tool in self._known:
+        if self._compensated_elsewhere or tool in self._checked_tools:
             return
-        self._known.add(tool)
-        if not any(compensator.undoes(self._decisions_topic_id, tool) for compensator in _RUNNING):
+        self._checked_tools.add(tool)
+        if not any(compensator.undoes(self._decisions_topic_id, tool) for compensator in _RUNNING_COMPENSATORS):
             log.warning(
                 "no compensator in this process undoes this tool: a call that is given up waits for a person, unless "
                 "another process undoes it",
@@ -540,26 +579,26 @@ def _is_compensation(dispatch: Dispatch) -> bool:
     return dispatch.action is Action.COMPENSATE
 
 
-async def _run(function: CompensationFunction, run: CompensationRun, messages: bool) -> FunctionOutcome:
+async def _run_undo(function: CompensationFunction, run: CompensationRun, include_messages: bool) -> FunctionOutcome:
     """Run an undo function and classify its outcome. `include_messages` adds the error message to the reason.
 
     Raises only NoAnswer and CancelledError.
     """
-    end = await end_of(function, run, threads=callback_threads)
-    if isinstance(end.error, NoAnswer):
-        raise end.error
-    if isinstance(end.error, NotCompensated):
-        text = without_credentials((end.error.payload or b"").decode(errors="replace"))
+    result = await run_and_capture(function, run, threads=callback_threads)
+    if isinstance(result.error, NoAnswer):
+        raise result.error
+    if isinstance(result.error, NotCompensated):
+        text = without_credentials((result.error.payload or b"").decode(errors="replace"))
         if text == Why.NO_UNDO:
-            why = text
-        elif messages:
-            why = f"{end.error.remark}\n{text}"
+            reason = text
+        elif include_messages:
+            reason = f"{result.error.remark}\n{text}"
         else:
-            why = f"{end.error.remark}\n"
-        return FunctionOutcome(Outcome.FAILED, end.error.payload, why)
-    if end.error is None:
-        return FunctionOutcome(Outcome.OK, end.payload)
-    why = warn_of_outcome("a compensation", run.tool, run.call_id, end.error)
-    if messages:
-        why = with_message(why, end.error)
-    return FunctionOutcome(Outcome.UNKNOWN, None, why)
+            reason = f"{result.error.remark}\n"
+        return FunctionOutcome(Outcome.FAILED, result.error.payload, reason)
+    if result.error is None:
+        return FunctionOutcome(Outcome.OK, result.payload)
+    reason = warn_unknown_outcome("a compensation", run.tool, run.call_id, result.error)
+    if include_messages:
+        reason = append_error_detail(reason, result.error)
+    return FunctionOutcome(Outcome.UNKNOWN, None, reason)

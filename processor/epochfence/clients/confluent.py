@@ -42,7 +42,7 @@ from epochfence.wire.jsonl import LineError, read_event
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT
 
-_REBALANCING = (
+_REBALANCE_ERRORS = (
     KafkaError.REBALANCE_IN_PROGRESS,
     KafkaError.ILLEGAL_GENERATION,
     KafkaError.UNKNOWN_MEMBER_ID,
@@ -97,25 +97,25 @@ class EventSerializer(Serializer):
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
         """Encode the event. Raises SerializationError if it is malformed or belongs to another topic."""
-        topic = None if ctx is None else _input_topic(ctx.topic)
+        topic = None if ctx is None else _strip_topic_prefix(ctx.topic)
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
-        kind = type(event)
-        if kind not in TOPIC_OF_EVENT:
-            raise SerializationError(f"expected an event or a dict, not {kind.__name__}")
-        if topic not in (None, TOPIC_OF_EVENT[kind]):
-            raise SerializationError(f"a {kind.__name__} belongs in {TOPIC_OF_EVENT[kind]}, not in {topic}")
+        event_type = type(event)
+        if event_type not in TOPIC_OF_EVENT:
+            raise SerializationError(f"expected an event or a dict, not {event_type.__name__}")
+        if topic not in (None, TOPIC_OF_EVENT[event_type]):
+            raise SerializationError(f"a {event_type.__name__} belongs in {TOPIC_OF_EVENT[event_type]}, not in {topic}")
         try:
             value = encode_event(event)
         except (ValueError, TypeError) as error:
             raise SerializationError(f"the event cannot be written: {error}") from None
-        found = fault(event, event.occurred_at_ms, Parameters())
+        violation = fault(event, event.occurred_at_ms, Parameters())
         # Size and age limits depend on the processor's settings, so they are not enforced here.
-        if found is not None and found.reason is Reason.MALFORMED:
-            raise SerializationError(found.why)
+        if violation is not None and violation.reason is Reason.MALFORMED:
+            raise SerializationError(violation.why)
         return value
 
-    def _from_fields(self, given: Mapping[str, Any], topic: str | None) -> Event:
-        fields = {"event_id": uuid.uuid4().hex, "source": self._source, **given}
+    def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
+        fields = {"event_id": uuid.uuid4().hex, "source": self._source, **values}
         if topic is not None:
             fields.setdefault("type", EVENT_SCHEMAS[topic])
         if "tool" in fields:
@@ -129,14 +129,14 @@ class EventSerializer(Serializer):
             raise SerializationError(str(error)) from None
 
 
-def _input_topic(topic: str) -> str:
+def _strip_topic_prefix(topic: str) -> str:
     for name in INPUT_TOPICS:
         if topic.endswith(name):
             return name
     raise SerializationError(f"{topic} is no topic of events: their names end with {', '.join(INPUT_TOPICS)}")
 
 
-class _LookupOnDemand:
+class _LazySchemaLookup:
     """Connects to the cluster only when a record uses a schema that this release does not know."""
 
     def __init__(self, settings: Settings | None) -> None:
@@ -164,7 +164,7 @@ class RecordDeserializer(Deserializer):
     """
 
     def __init__(self, settings: Settings | None = None) -> None:
-        lookup = _LookupOnDemand(settings)
+        lookup = _LazySchemaLookup(settings)
         schemas = {DECISIONS: "decision", **EVENT_SCHEMAS}
         self._decoders = {topic: ValueDecoder(schema, lookup) for topic, schema in schemas.items()}
 
@@ -172,7 +172,7 @@ class RecordDeserializer(Deserializer):
         """Decode a value. Raises SerializationError if it is invalid, or ClusterError if the schema lookup fails."""
         if value is None:
             return None
-        topic = DECISIONS if ctx is None or ctx.topic.endswith(DECISIONS) else _input_topic(ctx.topic)
+        topic = DECISIONS if ctx is None or ctx.topic.endswith(DECISIONS) else _strip_topic_prefix(ctx.topic)
         try:
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
@@ -191,13 +191,13 @@ class SealedConsumer:
         settings = settings or load_settings()
         self._consumer = consumer
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
-        self._decoder = OutputDecoder(_LookupOnDemand(settings))
+        self._decoder = OutputDecoder(_LazySchemaLookup(settings))
         self._seals: dict[int, SealedRecords] = {}
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
-        self._in_step: set[int] = set()
+        self._synced_partitions: set[int] = set()
         """Partitions in which every record before the consumer's position has been passed to `_seals`."""
-        consumer.subscribe([self._topic], on_assign=self._assigned, on_revoke=self._forget)
+        consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
         """Return the next decisions of one partition, in order, or [] after `timeout` seconds (-1: no limit).
@@ -208,26 +208,26 @@ class SealedConsumer:
         try:
             return self._poll(timeout)
         except BaseException:
-            self._in_step.clear()  # an interrupt may have dropped a message
+            self._synced_partitions.clear()  # an interrupt may have dropped a message
             raise
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
         # Do this up front too, or one busy partition would keep the idle ones from reaching zero lag.
-        self._pass_markers()
+        self._skip_markers()
         while True:
-            left_s = -1 if timeout < 0 else max(0.0, deadline_s - time.monotonic())
-            message = self._consumer.poll(left_s)
+            remaining_s = -1 if timeout < 0 else max(0.0, deadline_s - time.monotonic())
+            message = self._consumer.poll(remaining_s)
             if message is None:
-                self._pass_markers()
+                self._skip_markers()
                 return []
-            decisions = self._take(message)
-            if decisions or left_s == 0:
+            decisions = self._handle_message(message)
+            if decisions or remaining_s == 0:
                 return decisions
 
     def offsets(self) -> list[TopicPartition]:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
-        return [TopicPartition(self._topic, number, offset) for number, offset in self._next_offsets.items()]
+        return [TopicPartition(self._topic, partition, offset) for partition, offset in self._next_offsets.items()]
 
     def commit(self) -> bool:
         """Commit `offsets()` synchronously. Raises KafkaException.
@@ -239,85 +239,90 @@ class SealedConsumer:
             if offsets:
                 self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
-            if error.args[0].code() not in _REBALANCING:
+            if error.args[0].code() not in _REBALANCE_ERRORS:
                 raise
             return False
         return True
 
-    def _pass_markers(self) -> None:
+    def _skip_markers(self) -> None:
         """Advance the offsets past commit markers and aborted records, which would otherwise show up as lag."""
-        for place in self._consumer.position([TopicPartition(self._topic, number) for number in self._in_step]):
-            number = place.partition
-            if place.offset <= self._next_offsets.get(number, 0):
+        for tp in self._consumer.position(
+            [TopicPartition(self._topic, partition) for partition in self._synced_partitions]
+        ):
+            partition = tp.partition
+            if tp.offset <= self._next_offsets.get(partition, 0):
                 continue
-            if number in self._seals:
-                self._next_offsets |= self._seals[number].of(Fetched([], {number: place.offset}, set())).next_offsets
+            if partition in self._seals:
+                self._next_offsets |= self._seals[partition].of(Fetched([], {partition: tp.offset}, set())).next_offsets
             else:
                 # Raises if the consumer has also skipped archived decisions.
-                self._find_start(number, place.offset)
-                self._next_offsets[number] = place.offset
+                self._find_start(partition, tp.offset)
+                self._next_offsets[partition] = tp.offset
 
-    def _assigned(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        self._forget(consumer, partitions)
-        self._in_step.update(place.partition for place in partitions)
+    def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._reset_partitions(consumer, partitions)
+        self._synced_partitions.update(tp.partition for tp in partitions)
 
-    def _forget(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        for place in partitions:
-            self._in_step.discard(place.partition)
-            self._seals.pop(place.partition, None)
-            self._next_offsets.pop(place.partition, None)
-            self._first_offsets.pop(place.partition, None)
+    def _reset_partitions(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        for tp in partitions:
+            self._synced_partitions.discard(tp.partition)
+            self._seals.pop(tp.partition, None)
+            self._next_offsets.pop(tp.partition, None)
+            self._first_offsets.pop(tp.partition, None)
 
-    def _take(self, message: Message) -> list[CommittedDecision]:
+    def _handle_message(self, message: Message) -> list[CommittedDecision]:
         error = message.error()
         if error is not None:
             if error.code() == KafkaError._PARTITION_EOF:
                 return []
             raise KafkaException(error)
         record = committed_record(message)
-        number = record.partition
-        self._first_offsets.setdefault(number, record.offset)
+        partition = record.partition
+        self._first_offsets.setdefault(partition, record.offset)
         try:
-            return self._seal(record)
+            return self._add_record(record)
         except Exception:
-            self._seals.pop(number, None)
-            self._consumer.seek(TopicPartition(self._topic, number, record.offset))
+            self._seals.pop(partition, None)
+            self._consumer.seek(TopicPartition(self._topic, partition, record.offset))
             raise
 
-    def _seal(self, record: CommittedRecord) -> list[CommittedDecision]:
+    def _add_record(self, record: CommittedRecord) -> list[CommittedDecision]:
         """Buffer a record and return the decisions that it seals. A partition's first record may cause a seek."""
-        number = record.partition
-        if number not in self._seals:
-            begin = self._begin_partition(number)
-            if begin < record.offset:
-                self._in_step.discard(number)
-                self._consumer.seek(TopicPartition(self._topic, number, begin))
+        partition = record.partition
+        if partition not in self._seals:
+            seek_offset = self._init_partition(partition)
+            if seek_offset < record.offset:
+                self._synced_partitions.discard(partition)
+                self._consumer.seek(TopicPartition(self._topic, partition, seek_offset))
                 return []
-        sealed = [decision_of(self._topic, each, self._decoder) for each in self._seals[number].take(record)]
-        self._in_step.add(number)
+        sealed = [
+            decision_of(self._topic, sealed_record, self._decoder)
+            for sealed_record in self._seals[partition].take(record)
+        ]
+        self._synced_partitions.add(partition)
         if sealed:
-            self._next_offsets[number] = record.offset + 1
+            self._next_offsets[partition] = record.offset + 1
         return [committed for committed in sealed if not is_about_ledger(committed.decision)]
 
-    def _begin_partition(self, number: int) -> int:
+    def _init_partition(self, partition: int) -> int:
         """Return the offset to seek to: early enough to read the checkpoint before the first decision to deliver."""
-        start, earliest = self._find_start(number, self._first_offsets[number])
-        self._seals[number] = SealedRecords(self._topic, self._decoder, {number: start})
+        start, earliest = self._find_start(partition, self._first_offsets[partition])
+        self._seals[partition] = SealedRecords(self._topic, self._decoder, {partition: start})
         return look_back_from(max(start, earliest), earliest)
 
-    def _find_start(self, number: int, first_offset: int) -> tuple[int, int]:
+    def _find_start(self, partition: int, first_offset: int) -> tuple[int, int]:
         """Return (the group's next offset, the low watermark). Raises LogError if that offset is out of range."""
-        place = TopicPartition(self._topic, number)
-        start = self._next_offsets.get(number)
+        tp = TopicPartition(self._topic, partition)
+        start = self._next_offsets.get(partition)
         if start is None:
-            start = self._consumer.committed([place], ANSWER_TIMEOUT_S)[0].offset
+            start = self._consumer.committed([tp], ANSWER_TIMEOUT_S)[0].offset
         if start < 0:
             start = first_offset
-        earliest, end = self._consumer.get_watermark_offsets(place, ANSWER_TIMEOUT_S)
+        earliest, end = self._consumer.get_watermark_offsets(tp, ANSWER_TIMEOUT_S)
         # Allow one deleted offset: the one after a checkpoint holds only a commit marker.
         if not earliest - 1 <= start <= end:
             raise LogError(
-                f"{self._topic}[{number}]@{start}, the group's next decision, is gone: it was archived, or this is "
+                f"{self._topic}[{partition}]@{start}, the group's next decision, is gone: it was archived, or this is "
                 "another log. Reset the group's offsets, and rebuild what it has derived"
             )
         return start, earliest

@@ -21,7 +21,7 @@ class QueuedDispatch(NamedTuple):
     """An open dispatch that may start at `not_before_s` on the event loop's clock. `sequence` breaks ties."""
 
     not_before_s: float
-    number: int
+    sequence: int
     call_id: str
     token: FenceToken
     tool: str
@@ -35,9 +35,9 @@ class DueDispatches:
             if limit is not None and limit < 1:
                 raise UsageError(f"{option} must be 1 or more, not {limit}")
         is_default = concurrency is None and per_tool is None
-        self._total = _SHARED_SLOTS if is_default else concurrency or math.inf
-        self._reserved = _RESERVED_SLOTS if is_default else 0
-        self._per_tool = per_tool or math.inf
+        self._total_limit = _SHARED_SLOTS if is_default else concurrency or math.inf
+        self._reserved_per_tool = _RESERVED_SLOTS if is_default else 0
+        self._per_tool_limit = per_tool or math.inf
         self._queues: dict[str, deque[QueuedDispatch]] = {}
         self._running: Counter[str] = Counter()
 
@@ -52,9 +52,9 @@ class DueDispatches:
 
     def keep_only(self, is_open: Callable[[QueuedDispatch], bool]) -> None:
         """Drop the dispatches that have ended while they waited."""
-        kept = list(filter(is_open, self))
+        still_open = list(filter(is_open, self))
         self._queues.clear()
-        for queued in kept:
+        for queued in still_open:
             self.add(queued)
 
     def pop(self) -> QueuedDispatch | None:
@@ -69,12 +69,14 @@ class DueDispatches:
 
     def _has_slot_for(self, tool: str) -> bool:
         running = self._running[tool]
-        return running < self._reserved or (running < self._per_tool and self._running.total() < self._total)
+        return running < self._reserved_per_tool or (
+            running < self._per_tool_limit and self._running.total() < self._total_limit
+        )
 
-    def take_slot(self, tool: str) -> None:
+    def acquire_slot(self, tool: str) -> None:
         self._running[tool] += 1
 
-    def free_slot(self, tool: str) -> None:
+    def release_slot(self, tool: str) -> None:
         self._running[tool] -= 1
         if not self._running[tool]:
             del self._running[tool]

@@ -69,7 +69,7 @@ Value = TypeVar("Value")
 Sent = TypeVar("Sent", ToolCall, Timeout, Result, Compensation)
 
 _READ_COMMITTED = "read_committed"
-_ASK_AGAIN_S = 1.0
+_RETRY_INTERVAL_S = 1.0
 
 
 def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | None = None) -> "EventTopic":
@@ -83,7 +83,7 @@ def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | Non
     """
     if event_type not in TOPIC_OF_EVENT:
         raise UsageError(
-            f"{event_type.__name__} is not an event. Events are {', '.join(each.__name__ for each in TOPIC_OF_EVENT)}"
+            f"{event_type.__name__} is not an event. Events are {', '.join(known_type.__name__ for known_type in TOPIC_OF_EVENT)}"
         )
     return EventTopic(app, settings=settings or load_settings(), event_type=event_type)
 
@@ -110,31 +110,36 @@ class _FencedTopic(faust.Topic):
     """Base class for epochfence topics, which are validated before first use and never created by Faust."""
 
     def __init__(self, app: Any, *, settings: Settings, name: str = "", acts: bool = False, **kwargs: Any) -> None:
-        _refuse_other_drivers(app)
+        _require_aiokafka(app)
         self.settings = settings
         self._name = name
-        self._acts = acts
-        self._is_there = False
+        self._acts_on_dispatches = acts
+        self._is_verified = False
         self._partition_count: int | None = None
         # Marking the topic internal makes Faust call `declare` before it subscribes.
         kwargs |= {"topics": [topic_name(settings.topic_prefix, name)], "internal": True, "pattern": None}
         super().__init__(app, **kwargs)
-        self._refuse_what_does_not_fit()
+        self._validate_app_config()
 
-    def _refuse_what_does_not_fit(self) -> None:
+    def _validate_app_config(self) -> None:
         conf: Any = self.app.conf
         if conf.producer_partitioner is not None:
             raise UsageError(
                 "remove producer_partitioner from the app: events need Faust's default partitioner (murmur2 of the key)"
             )
         guarantee = conf.processing_guarantee
-        if self._acts and guarantee is not ProcessingGuarantee.EXACTLY_ONCE:
+        if self._acts_on_dispatches and guarantee is not ProcessingGuarantee.EXACTLY_ONCE:
             raise UsageError(
                 f"to act on dispatches, the app needs processing_guarantee='exactly_once', not {guarantee.value!r}"
             )
 
     def _clone_args(self) -> Any:
-        return {**super()._clone_args(), "settings": self.settings, "name": self._name, "acts": self._acts}
+        return {
+            **super()._clone_args(),
+            "settings": self.settings,
+            "name": self._name,
+            "acts": self._acts_on_dispatches,
+        }
 
     def derive_topic(self, **kwargs: Any) -> Any:
         """Raises UsageError, because a topic of the protocol has no derived topics."""
@@ -146,30 +151,30 @@ class _FencedTopic(faust.Topic):
         This must precede Faust's own metadata request, which could make the broker auto-create the topic with its
         default partition count.
         """
-        if self._is_there:
+        if self._is_verified:
             return
-        self._refuse_what_does_not_fit()  # the settings may have changed
+        self._validate_app_config()  # the settings may have changed
         await in_thread(self._require_topic)
-        self._is_there = True
+        self._is_verified = True
 
     def _require_topic(self) -> None:
         """Verify the topic and fetch the log's pinned partition count. Blocking."""
         topic = self.get_topic_name()
         # Hold a reference until the response arrives: an admin client closes when it is garbage-collected.
-        admin = self._admin()
+        admin = self._open_admin()
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
             raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
-        described = wait(f"describe {topic}", futures[topic], to_describe(topic))
-        counts = [len(described.partitions)]
-        self._partition_count = sender_partition_count(self.settings, self._bootstrap(), admin, counts)
+        description = wait(f"describe {topic}", futures[topic], to_describe(topic))
+        counts = [len(description.partitions)]
+        self._partition_count = sender_partition_count(self.settings, self._get_bootstrap_servers(), admin, counts)
 
-    def _bootstrap(self) -> str:
+    def _get_bootstrap_servers(self) -> str:
         transport: Any = self.app.transport
         return ",".join(f"{url.host}:{url.port or transport.default_port}" for url in transport.url)
 
-    def _admin(self) -> AdminClient:
-        return open_admin(self.settings, self._bootstrap())
+    def _open_admin(self) -> AdminClient:
+        return open_admin(self.settings, self._get_bootstrap_servers())
 
 
 class EventTopic(_FencedTopic):
@@ -230,10 +235,10 @@ class DecisionsTopic(_FencedTopic):
         super().__init__(app, settings=settings, **kwargs)
         # Faust's own decoding would skip a record that cannot be decoded.
         self.decode = self._decode_committed  # type: ignore[method-assign]
-        self._own = OutputDecoder(NoLookup())
-        self._others: OutputDecoder | None = None
-        self._lookup: TopicSchemaLookup | None = None
-        _read_committed(app)
+        self._current_schema_decoder = OutputDecoder(NoLookup())
+        self._other_schema_decoder: OutputDecoder | None = None
+        self._schema_lookup: TopicSchemaLookup | None = None
+        _enable_read_committed(app)
         app.transport.decision_topics[self.get_topic_name()] = self
 
     def as_future_message(self, *args: Any, **kwargs: Any) -> FutureMessage:
@@ -246,65 +251,63 @@ class DecisionsTopic(_FencedTopic):
             raise UsageError(f"the app's consumer was replaced, and could read uncommitted records of {self}")
         timestamp_ms = round(message.timestamp * 1000)
         record = CommittedRecord(message.partition, message.offset, timestamp_ms, message.key, message.value)
-        committed = await self._decoded(message, lambda decoder: decision_of(message.topic, record, decoder))
+        committed = await self._decode_with_schema(message, lambda decoder: decision_of(message.topic, record, decoder))
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> Glance:
         """Decode only the fields needed to check a decision's seal. Raises DecodeError for any other record."""
-        return await self._decoded(record, lambda decoder: decoder.glance(record.value))
+        return await self._decode_with_schema(record, lambda decoder: decoder.glance(record.value))
 
-    async def _decoded(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
+    async def _decode_with_schema(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
         """Call `decode` with a decoder for the record's schema, retrying while the schema cannot be fetched."""
         if (record.value or b"")[:FRAME_BYTES] == frame("decision"):
-            return decode(self._own)
+            return decode(self._current_schema_decoder)
         while True:
             try:
                 return await in_thread(self._look_up_and_decode, decode)
             except ClusterError as error:
                 log.warning("waiting for a schema", topic=record.topic, offset=record.offset, error=str(error))
-                await asyncio.sleep(_ASK_AGAIN_S)
+                await asyncio.sleep(_RETRY_INTERVAL_S)
 
     def _look_up_and_decode(self, decode: Callable[[OutputDecoder], Value]) -> Value:
         """Decode a record written by another release, fetching its schema from the cluster. Blocking."""
-        if self._lookup is None or self._others is None:
-            self._lookup = TopicSchemaLookup(self.settings, self._bootstrap(), self._admin())
-            self._others = OutputDecoder(self._lookup)
-        self._lookup.records_arrived()
-        return decode(self._others)
+        if self._schema_lookup is None or self._other_schema_decoder is None:
+            self._schema_lookup = TopicSchemaLookup(self.settings, self._get_bootstrap_servers(), self._open_admin())
+            self._other_schema_decoder = OutputDecoder(self._schema_lookup)
+        self._schema_lookup.records_arrived()
+        return decode(self._other_schema_decoder)
 
 
 # ---- overrides of Faust's consumer -----------------------------------------------------------------------------------
 
 
-class _CommittedThread(driver.AIOKafkaConsumerThread):
+class _ReadCommittedThread(driver.AIOKafkaConsumerThread):
     """Faust's consumer thread, but always with `read_committed`. Faust itself uses it only for exactly-once apps."""
 
-    fetched_to: Mapping[Any, int] = {}
+    fetch_positions: Mapping[Any, int] = {}
     """The position in each partition after the last fetch. It includes the records that aiokafka has skipped."""
 
     def _create_worker_consumer(self, transport: Any) -> Any:
         """Create Faust's consumer with read_committed. Raises UsageError if this version of Faust ignores that."""
         consumer: Any = self.consumer
-        before = consumer.in_transaction
+        was_in_transaction = consumer.in_transaction
         consumer.in_transaction = True  # only the isolation level depends on it here
         try:
-            created = super()._create_worker_consumer(transport)
+            kafka_consumer = super()._create_worker_consumer(transport)
         finally:
-            consumer.in_transaction = before
-        if getattr(created, "_isolation_level", None) != _READ_COMMITTED:
+            consumer.in_transaction = was_in_transaction
+        if getattr(kafka_consumer, "_isolation_level", None) != _READ_COMMITTED:
             raise UsageError("this version of Faust also reads uncommitted records: use another version")
         conf: Any = self.app.conf
         if conf.broker_request_timeout == type(conf).broker_request_timeout.default:
-            _shorten_timeouts(created._client)
-        return created
+            _shorten_timeouts(kafka_consumer._client)
+        return kafka_consumer
 
     async def _fetch_records(self, consumer: Any, *args: Any, **kwargs: Any) -> Any:
         """Fetch, and record the consumer's positions as of this fetch."""
         records = await super()._fetch_records(consumer, *args, **kwargs)
-        states = {
-            place: consumer._subscription.subscription.assignment.state_value(place) for place in consumer.assignment()
-        }
-        self.fetched_to = {place: state.position for place, state in states.items() if state.has_valid_position}
+        states = {tp: consumer._subscription.subscription.assignment.state_value(tp) for tp in consumer.assignment()}
+        self.fetch_positions = {tp: state.position for tp, state in states.items() if state.has_valid_position}
         return records
 
     async def _highwaters(self, partitions: Any) -> Any:
@@ -313,14 +316,14 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
 
     async def commit(self, offsets: Any) -> bool:
         """Commit, but stop waiting if this thread crashes. Faust would wait forever."""
-        committing = asyncio.ensure_future(super().commit(offsets))
+        commit_task = asyncio.ensure_future(super().commit(offsets))
         try:
             while True:
-                await asyncio.wait([committing], timeout=_ASK_AGAIN_S)
-                if committing.done() or self.crashed:
-                    return committing.done() and committing.result()
+                await asyncio.wait([commit_task], timeout=_RETRY_INTERVAL_S)
+                if commit_task.done() or self.crashed:
+                    return commit_task.done() and commit_task.result()
         finally:
-            committing.cancel()
+            commit_task.cancel()
 
 
 def _shorten_timeouts(client: Any) -> None:
@@ -350,7 +353,7 @@ class _CommittedConsumer(driver.Consumer):
     Faust's own offset tracking.
     """
 
-    _thread: _CommittedThread
+    _thread: _ReadCommittedThread
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -359,12 +362,12 @@ class _CommittedConsumer(driver.Consumer):
         self._fetch_lock = asyncio.Lock()
         """Another thread fetches. Without the lock, records from before a seek could arrive after it."""
 
-    def _new_consumer_thread(self) -> _CommittedThread:
-        return _CommittedThread(self, loop=self.loop, beacon=self.beacon)
+    def _new_consumer_thread(self) -> _ReadCommittedThread:
+        return _ReadCommittedThread(self, loop=self.loop, beacon=self.beacon)
 
-    def _find_topic(self, place: Any) -> DecisionsTopic | None:
+    def _find_decisions_topic(self, tp: Any) -> DecisionsTopic | None:
         transport: Any = self.transport
-        return cast(DecisionsTopic | None, transport.decision_topics.get(place.topic))
+        return cast(DecisionsTopic | None, transport.decision_topics.get(tp.topic))
 
     # ---- rebalances and seeks ---------------------------------------------------------------------------------------
 
@@ -393,25 +396,25 @@ class _CommittedConsumer(driver.Consumer):
         """Continue at the first decision that is not finished. Faust also calls this after it has dropped a fetch."""
         async with self._fetch_lock:
             committed = await super().seek_to_committed()
-            places = [place for place in committed if self._find_topic(place) is not None]
-            if places:
-                for place, earliest in (await self.earliest_offsets(*places)).items():
-                    await self._resume(place, committed[place], earliest)
+            decision_partitions = [tp for tp in committed if self._find_decisions_topic(tp) is not None]
+            if decision_partitions:
+                for tp, earliest in (await self.earliest_offsets(*decision_partitions)).items():
+                    await self._resume(tp, committed[tp], earliest)
             return committed
 
-    async def _resume(self, place: Any, committed: int | None, earliest: int) -> None:
+    async def _resume(self, tp: Any, committed: int | None, earliest: int) -> None:
         """Seek far enough back to read the checkpoint that precedes the first decision to deliver."""
-        progress = self._progress.get(place)
+        progress = self._progress.get(tp)
         if progress is None:
             if committed is not None:
                 start = committed
             elif self.app.conf.consumer_auto_offset_reset == "earliest":
                 start = earliest
             else:
-                start = await self.position(place) or 0
-            progress = self._progress[place] = PartitionProgress(start)
+                start = await self.position(tp) or 0
+            progress = self._progress[tp] = PartitionProgress(start)
         progress.rewind()
-        await super().seek_wait({place: look_back_from(progress.position, earliest)})
+        await super().seek_wait({tp: look_back_from(progress.position, earliest)})
 
     async def seek(self, partition: Any, offset: int) -> None:
         """Seek, without reporting the skipped decisions as missing."""
@@ -425,10 +428,10 @@ class _CommittedConsumer(driver.Consumer):
 
     @asynccontextmanager
     async def _seeking(self, offsets: Mapping[Any, int]) -> AsyncIterator[None]:
-        starts = {place: offset for place, offset in offsets.items() if place in self._progress}
+        starts = {tp: offset for tp, offset in offsets.items() if tp in self._progress}
         async with self._fetch_lock if starts else nullcontext():
             yield
-            self._progress.update({place: PartitionProgress(offset) for place, offset in starts.items()})
+            self._progress.update({tp: PartitionProgress(offset) for tp, offset in starts.items()})
 
     # ---- fetching ---------------------------------------------------------------------------------------------------
 
@@ -436,31 +439,31 @@ class _CommittedConsumer(driver.Consumer):
         """Fetch as Faust does, and hold back each decision until a checkpoint seals it."""
         async with self._fetch_lock:
             fetched = await super()._getmany(active_partitions, timeout)
-            records = {place: batch for place, batch in fetched.items() if self._find_topic(place) is None}
+            records = {tp: batch for tp, batch in fetched.items() if self._find_decisions_topic(tp) is None}
             self._collect_acks()
-            for place, progress in list(self._progress.items()):
-                await self._add_records(place, progress, fetched.get(place, []))
+            for tp, progress in list(self._progress.items()):
+                await self._add_records(tp, progress, fetched.get(tp, []))
                 # While the worker stops or rebalances, its last transaction may have ended already.
                 if self.flow_active:
-                    progress.pass_markers(self._thread.fetched_to.get(place, 0))
+                    progress.skip_markers(self._thread.fetch_positions.get(tp, 0))
                 # Faust drops the remainder of a batch when the app pauses the partition, so offer it again.
-                if progress.undelivered and place in active_partitions:
-                    records[place] = list(progress.undelivered)
-                    self._read_offset[place] = None  # or Faust would drop what it has seen before a seek
+                if progress.undelivered and tp in active_partitions:
+                    records[tp] = list(progress.undelivered)
+                    self._read_offset[tp] = None  # or Faust would drop what it has seen before a seek
             return records
 
-    async def _add_records(self, place: Any, progress: PartitionProgress[Any], records: list[Any]) -> None:
+    async def _add_records(self, tp: Any, progress: PartitionProgress[Any], records: list[Any]) -> None:
         """Raises LogError if decisions are missing."""
-        topic = self._find_topic(place)
+        topic = self._find_decisions_topic(tp)
         assert topic is not None
         for record in records:
             try:
-                glance = await topic.glance(record)
+                header = await topic.glance(record)
             except DecodeError:
-                glance = None
-            progress.add(record, glance)
+                header = None
+            progress.add(record, header)
             if progress.missing_seq is not None:
-                raise lost_decisions(place.topic, place.partition, progress.missing_seq)
+                raise lost_decisions(tp.topic, tp.partition, progress.missing_seq)
 
     def _to_message(self, tp: Any, record: Any) -> Any:
         if tp in self._progress:
@@ -468,7 +471,7 @@ class _CommittedConsumer(driver.Consumer):
         return super()._to_message(tp, record)
 
     async def _add_gap(self, tp: Any, offset_from: int, offset_to: int) -> None:
-        if self._find_topic(tp) is None:
+        if self._find_decisions_topic(tp) is None:
             await super()._add_gap(tp, offset_from, offset_to)
 
     # ---- committing -------------------------------------------------------------------------------------------------
@@ -477,10 +480,10 @@ class _CommittedConsumer(driver.Consumer):
         """Move Faust's acknowledgements of decisions into `_progress`."""
         if self.app.agents.should_stop:
             return  # Faust also acknowledges the record of a handler that it cancels
-        for place, progress in self._progress.items():
-            progress.acknowledge(self._acked[place], self._committed_offset[place] or 0)
-            self._acked[place].clear()
-            self._acked_index[place].clear()
+        for tp, progress in self._progress.items():
+            progress.acknowledge(self._acked[tp], self._committed_offset[tp] or 0)
+            self._acked[tp].clear()
+            self._acked_index[tp].clear()
 
     def stop_flow(self) -> None:
         """Collect the acknowledgements before a shutdown cancels the agents."""
@@ -499,10 +502,10 @@ class _CommittedConsumer(driver.Consumer):
         return super()._filter_tps_with_pending_acks(topics)
 
     def _new_offset(self, tp: Any) -> int | None:
-        if self._find_topic(tp) is None:
+        if self._find_decisions_topic(tp) is None:
             return super()._new_offset(tp)
         progress = self._progress.get(tp)
-        return None if progress is None else progress.take_offset_to_commit()
+        return None if progress is None else progress.pop_offset_to_commit()
 
     async def _commit_offsets(self, offsets: Any, start_new_transaction: bool = True) -> bool:
         """Flush first: events bypass Faust's transactions, and must be stored before their input is committed."""
@@ -517,7 +520,7 @@ class _CommittedConsumer(driver.Consumer):
         await super().commit_and_end_transactions()
 
 
-def _read_committed(app: faust.App) -> None:
+def _enable_read_committed(app: faust.App) -> None:
     """Make the app read only committed records from all its topics, whatever its `processing_guarantee` is."""
     transport: Any = app.transport
     if transport.Consumer is not _CommittedConsumer:
@@ -529,6 +532,6 @@ def _read_committed(app: faust.App) -> None:
             conf.Stream = transport.open_batches.extend(conf.Stream)
 
 
-def _refuse_other_drivers(app: faust.App) -> None:
+def _require_aiokafka(app: faust.App) -> None:
     if not isinstance(app.transport, driver.Transport):
         raise UsageError(f"the app's broker must begin with kafka:// (aiokafka), not {app.transport.url[0].scheme}://")

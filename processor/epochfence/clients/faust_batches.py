@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 _BATCH_METHODS = ("take", "take_events", "take_with_timestamp", "noack_take")
 
 
-class _Reader(AsyncGenerator[Any, None]):
+class _GeneratorHandle(AsyncGenerator[Any, None]):
     """A proxy for one `async for` loop. Dropping it does not close the underlying generator."""
 
     def __init__(self, batches: AsyncGenerator[Any, None]) -> None:
@@ -30,11 +30,11 @@ class _Reader(AsyncGenerator[Any, None]):
         return self._batches.athrow(*error)
 
 
-class _Entry(NamedTuple):
+class _RetainedGenerator(NamedTuple):
     batches: "AsyncGeneratorType[Any, None]"
-    call: object
+    created_by: object
     """The method and the arguments that created the generator."""
-    reader: "weakref.ref[_Reader]"
+    handle: "weakref.ref[_GeneratorHandle]"
 
 
 class OpenBatches:
@@ -42,7 +42,7 @@ class OpenBatches:
 
     def __init__(self, topic_class: type) -> None:
         self._topic_class = topic_class
-        self._by_stream: dict[Any, _Entry] = {}
+        self._by_stream: dict[Any, _RetainedGenerator] = {}
 
     def extend(self, stream_class: type) -> type:
         """Return a subclass of `stream_class` whose batch methods reuse retained generators."""
@@ -56,17 +56,17 @@ class OpenBatches:
             # Evict finished generators, whose `ag_frame` is None.
             self._by_stream = {root: entry for root, entry in self._by_stream.items() if entry.batches.ag_frame}
             root = stream.get_root_stream()  # `filter` derives a new stream at each restart
-            call = (method, args, kwargs)
+            invocation = (method, args, kwargs)
             entry = self._by_stream.get(root)
-            batches = entry.batches if entry and entry.call == call else method(stream, *args, **kwargs)
-            reader = _Reader(batches)
-            self._by_stream[root] = _Entry(batches, call, weakref.ref(reader))
-            return reader
+            batches = entry.batches if entry and entry.created_by == invocation else method(stream, *args, **kwargs)
+            handle = _GeneratorHandle(batches)
+            self._by_stream[root] = _RetainedGenerator(batches, invocation, weakref.ref(handle))
+            return handle
 
         return take
 
     async def close_abandoned(self) -> None:
         """Close generators whose loops have exited, acknowledging their last batch. Delivery must have stopped."""
         for entry in list(self._by_stream.values()):
-            if entry.reader() is None:
+            if entry.handle() is None:
                 await entry.batches.aclose()

@@ -49,7 +49,7 @@ class PartitionProgress(Generic[Record]):
         self._seal = Seal()
         self._ends_with_void = False
 
-    def add(self, record: Record, glance: Glance | None) -> None:
+    def add(self, record: Record, header: Glance | None) -> None:
         """Add the next fetched record.
 
         `header` is None for an undecodable record. It is delivered anyway, so that its decoding error stops the worker.
@@ -57,16 +57,16 @@ class PartitionProgress(Generic[Record]):
         if record.offset < self.position:
             # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
-        sealed = [record] if glance is None else self._seal.take(record, glance.seq, glance.checkpoint)
+        sealed = [record] if header is None else self._seal.take(record, header.seq, header.checkpoint)
         if self._seal.take_void():
             self._ends_with_void = True
         if sealed:
             self._ends_with_void = False
-        for each in sealed:
-            if each.offset >= self.position:
-                self._give_out(each)
+        for sealed_record in sealed:
+            if sealed_record.offset >= self.position:
+                self._enqueue(sealed_record)
 
-    def _give_out(self, record: Record) -> None:
+    def _enqueue(self, record: Record) -> None:
         self.undelivered.append(record)
         if not self._unfinished or self._unfinished[-1] < record.offset:
             self._unfinished.append(record.offset)
@@ -76,23 +76,25 @@ class PartitionProgress(Generic[Record]):
         if self.undelivered and self.undelivered[0] is record:
             self.undelivered.popleft()
 
-    def acknowledge(self, offsets: Iterable[int], committed: int) -> None:
+    def acknowledge(self, offsets: Iterable[int], committed_offset: int) -> None:
         """Mark decisions as finished, in any order.
 
         Offsets below `committed_offset` count as finished, because Faust does not report them after a backward seek.
         """
         self._acknowledged.update(offset for offset in offsets if offset >= self.position)
-        while self._unfinished and (self._unfinished[0] in self._acknowledged or self._unfinished[0] < committed):
+        while self._unfinished and (
+            self._unfinished[0] in self._acknowledged or self._unfinished[0] < committed_offset
+        ):
             offset = self._unfinished.popleft()
             self._acknowledged.discard(offset)
             self.position = offset + 1
 
-    def pass_markers(self, fetched_to: int) -> None:
+    def skip_markers(self, fetch_position: int) -> None:
         """Move past the commit markers and aborted records after the last decision, so that the lag reaches 0."""
         if not self._unfinished and not self._seal.unsealed and not self._ends_with_void:
-            self.position = max(self.position, fetched_to)
+            self.position = max(self.position, fetch_position)
 
-    def take_offset_to_commit(self) -> int | None:
+    def pop_offset_to_commit(self) -> int | None:
         """Return the position if it has advanced since the last call, otherwise None."""
         if self.position == self._last_commit:
             return None

@@ -28,7 +28,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from weakref import ref
 
-from epochfence.clients.sql_transaction import refuse_autocommit, refuse_swallowed, swallowed
+from epochfence.clients.sql_transaction import aborted_transaction_error, detect_aborted_transaction, reject_autocommit
 from epochfence.clients.token import FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.clock import wall_clock_ms
@@ -54,13 +54,13 @@ with extra("sql"):
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
 
-_INSERTS: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.Insert]] = {
+_INSERT_BY_DIALECT: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.Insert]] = {
     "sqlite": sqlite.insert,
     "postgresql": postgresql.insert,
 }
 
 
-_CHECKED = "epochfence.fence_guard"
+_INFO_KEY = "epochfence.fence_guard"
 """The key in `Connection.info` under which `check` stores its `_CheckedToken`."""
 
 
@@ -137,14 +137,14 @@ class FenceGuard:
         Raises FencedOffError if a higher token is stored. Raises UsageError if the token or call_id is invalid, or in
         AUTOCOMMIT mode, where the check and the write would not be atomic.
         """
-        core_connection = _core_connection(connection)
+        core_connection = _get_core_connection(connection)
         dialect = core_connection.dialect.name
-        if dialect not in _INSERTS:
+        if dialect not in _INSERT_BY_DIALECT:
             raise UsageError(f"a FenceGuard needs SQLite or PostgreSQL, not {dialect}")
         token.text()  # raises if the token is not valid
         table = self.table
         key = key_of(call_id)
-        insert = _INSERTS[dialect](table).values(
+        insert = _INSERT_BY_DIALECT[dialect](table).values(
             call_id=key, incarnation=token.incarnation, epoch=token.epoch, seen_at_ms=wall_clock_ms()
         )
         stored = tuple_(table.c.incarnation, table.c.epoch)
@@ -155,18 +155,18 @@ class FenceGuard:
             where=stored <= tuple_(presented.incarnation, presented.epoch),
         )
         accepted = core_connection.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
-        refuse_autocommit(core_connection)
+        reject_autocommit(core_connection)
         if not accepted:
             highest = self.highest(core_connection, call_id)
             assert highest is not None, "the row that refused it is locked by this transaction"
             raise FencedOffError(call_id, token, highest)
-        checked = _checked_in(core_connection)
+        checked = _get_checked_token(core_connection)
         # Verifying one token at commit is enough: an aborted transaction loses all of them.
         if checked is None or checked.call_id == call_id:
             transaction = core_connection.get_transaction()
             assert transaction is not None, "the statement has begun one"
-            core_connection.info[_CHECKED] = _CheckedToken(ref(transaction), self, call_id, token)
-            _watch(core_connection.engine)
+            core_connection.info[_INFO_KEY] = _CheckedToken(ref(transaction), self, call_id, token)
+            _install_listeners(core_connection.engine)
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
         """Like `check`, for an asyncio connection or session."""
@@ -175,7 +175,7 @@ class FenceGuard:
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
         """Return the call's highest stored token, or None if there is none. Takes no lock."""
         columns = self.table.c
-        core_connection = _core_connection(connection)
+        core_connection = _get_core_connection(connection)
         query = select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
         row = core_connection.execute(query).one_or_none()
         if row is None:
@@ -189,58 +189,58 @@ class FenceGuard:
         write that arrives after the deletion is accepted.
         """
         statement: Delete = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
-        return _core_connection(connection).execute(statement).rowcount
+        return _get_core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
         """Like `forget`, for an asyncio connection or session."""
         return await connection.run_sync(self.forget, older_than_ms)
 
 
-def _core_connection(connection: Connection | Session) -> Connection:
-    given: Any = connection
-    if isinstance(given, AsyncConnection | AsyncSession):
+def _get_core_connection(connection: Connection | Session) -> Connection:
+    untyped_connection: Any = connection
+    if isinstance(untyped_connection, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
     if isinstance(connection, Connection):
         return connection
     return connection.connection()
 
 
-def _checked_in(connection: Connection) -> _CheckedToken | None:
+def _get_checked_token(connection: Connection) -> _CheckedToken | None:
     """Return the token checked in the current transaction, ignoring leftovers on a pooled connection."""
-    checked: _CheckedToken | None = connection.info.get(_CHECKED)
+    checked: _CheckedToken | None = connection.info.get(_INFO_KEY)
     if checked is None or checked.transaction() is not connection.get_transaction():
         return None
     return checked
 
 
-def _watch(engine: Engine) -> None:
+def _install_listeners(engine: Engine) -> None:
     listeners: dict[str, Callable[..., Any]] = {
-        "commit": _refuse_commit_without_token,
-        "rollback_savepoint": _rolled_back_to_savepoint,
+        "commit": _verify_token_on_commit,
+        "rollback_savepoint": _on_savepoint_rollback,
     }
     for name, listener in listeners.items():
         if not event.contains(engine, name, listener):
             event.listen(engine, name, listener)
 
 
-def _refuse_commit_without_token(connection: Connection) -> None:
+def _verify_token_on_commit(connection: Connection) -> None:
     """Raise UsageError if the checked token is missing, which means that the database aborted the transaction."""
-    checked = _checked_in(connection)
+    checked = _get_checked_token(connection)
     if checked is None:
         return
     try:
-        with refuse_swallowed():
+        with detect_aborted_transaction():
             highest = checked.guard.highest(connection, checked.call_id)
         if checked.token not in (None, highest):
-            raise swallowed()
+            raise aborted_transaction_error()
     except UsageError:
         # After a failed commit, SQLAlchemy considers the transaction finished but leaves it open in the database.
         connection.dialect.do_rollback(connection.connection)
         raise
 
 
-def _rolled_back_to_savepoint(connection: Connection, _name: str, _context: Any) -> None:
+def _on_savepoint_rollback(connection: Connection, _name: str, _context: Any) -> None:
     """Stop expecting the checked token at the commit, because the rollback may have removed it."""
-    checked = _checked_in(connection)
+    checked = _get_checked_token(connection)
     if checked is not None:
-        connection.info[_CHECKED] = checked._replace(token=None)
+        connection.info[_INFO_KEY] = checked._replace(token=None)

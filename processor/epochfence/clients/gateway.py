@@ -14,18 +14,18 @@ of docs/protocol.md across crashes:
 from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
-from epochfence.clients.bodies import must_be_functions
+from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import MissingCompensators
+from epochfence.clients.compensator import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop
-from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, records_messages, run_tool
-from epochfence.clients.journal.grouped import Grouped
-from epochfence.clients.journal.interfaces import Entry, ErasesAnswers, Journal, RecordedAnswer, Start, StartJournal
+from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages
+from epochfence.clients.journal.grouped import BatchWriter
+from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
-from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, error_tests
+from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, parse_error_matchers
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -38,10 +38,10 @@ from epochfence.system.threads import in_thread
 
 log = Log()
 
-REMEMBER_MS = 24 * 3600 * 1000
+JOURNAL_RETENTION_MS = 24 * 3600 * 1000
 """How long settled starts stay in the journal. This bounds how far another gateway of the runner may lag."""
-_FORGET_EVERY_MS = 3600 * 1000
-_NEVER_ANSWERED = "never answered"
+_PRUNE_INTERVAL_MS = 3600 * 1000
+_INTERRUPTED_REASON = "never answered"
 
 
 class ToolGateway(DispatchLoop):
@@ -98,225 +98,229 @@ class ToolGateway(DispatchLoop):
         compensated_elsewhere: bool = False,
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
     ) -> None:
-        must_be_functions(tools)
-        declared = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
-        for option, named in {"idempotent": idempotent, "no_effect": declared}.items():
-            if missing := sorted(set(named) - set(tools)):
+        validate_tool_functions(tools)
+        no_effect_by_tool = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
+        for option, tool_names in {"idempotent": idempotent, "no_effect": no_effect_by_tool}.items():
+            if missing := sorted(set(tool_names) - set(tools)):
                 raise UsageError(f"`{option}` names tools that this gateway does not have: {', '.join(missing)}")
-        self._no_effect = {tool: NoEffectDeclaration(tool, error_tests(declared.get(tool))) for tool in tools}
-        super().__init__(connection, name or runner, self._is_ours, concurrency, concurrency_per_tool)
+        self._no_effect = {
+            tool: NoEffectDeclaration(tool, parse_error_matchers(no_effect_by_tool.get(tool))) for tool in tools
+        }
+        super().__init__(connection, name or runner, self._is_for_this_runner, concurrency, concurrency_per_tool)
         self.runner = runner
         self._tools = dict(tools)
         self._journal = journal
         self._idempotent = frozenset(idempotent)
         self._unknown_tools = unknown_tools
-        self._warned: set[str] = set()
-        self._missing_compensators = MissingCompensators(connection, compensated_elsewhere)
-        self._unanswered: dict[tuple[str, FenceToken], Start] = {}
+        self._warned_tools: set[str] = set()
+        self._compensator_check = MissingCompensatorCheck(connection, compensated_elsewhere)
+        self._interrupted: dict[tuple[str, FenceToken], Start] = {}
         """Starts that a previous process left without a result, by (call_id, token)."""
-        self._to_run_again: dict[tuple[str, FenceToken], Start] = {}
+        self._pending_reruns: dict[tuple[str, FenceToken], Start] = {}
         """The interrupted starts whose tools are idempotent."""
-        self._unread: dict[str, tuple[Start, RecordedAnswer]] = {}
+        self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}
         """event_id -> result whose decision has not been read yet."""
         self._settled: list[Start] = []
         """Starts to mark as settled at the next save."""
-        self._forgot_at_ms = 0
+        self._pruned_at_ms = 0
 
-    def _is_ours(self, dispatch: Dispatch) -> bool:
+    def _is_for_this_runner(self, dispatch: Dispatch) -> bool:
         return dispatch.action is Action.CALL and dispatch.runner == self.runner
 
     # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
-    async def _begin(self) -> Mapping[int, int]:
+    async def _open_journal(self) -> Mapping[int, int]:
         """Load the unsettled starts of a previous process, and return the offsets to resume from."""
         topic_id = self._connection.decisions_topic_id
-        self._starts: StartJournal = await in_thread(self._journal.starts, topic_id, self.runner, self.name)
-        self._beginning: Grouped[Start, Entry | None] = Grouped(self._starts.begin)
-        self._answering: Grouped[tuple[Start, RecordedAnswer], None] = Grouped(self._record_answers)
-        for start, _, answer in await in_thread(self._starts.unsettled):
-            if answer is None:
-                self._unanswered[start.call_id, start.token] = start
+        self._start_journal: StartJournal = await in_thread(self._journal.starts, topic_id, self.runner, self.name)
+        self._start_writer: BatchWriter[Start, Entry | None] = BatchWriter(self._start_journal.begin)
+        self._result_writer: BatchWriter[tuple[Start, RecordedAnswer], None] = BatchWriter(self._record_results)
+        for start, _, result in await in_thread(self._start_journal.unsettled):
+            if result is None:
+                self._interrupted[start.call_id, start.token] = start
             else:
-                self._unread[answer.event_id] = start, answer
-        return await in_thread(self._starts.positions)
+                self._undecided_results[result.event_id] = start, result
+        return await in_thread(self._start_journal.positions)
 
     def _needs_finished_calls(self) -> bool:
         """Skipping the decision on a previous process's result would cause a needless resend."""
-        return bool(self._unread)
+        return bool(self._undecided_results)
 
-    async def _settle_earlier_starts(self) -> None:
+    async def _recover(self) -> None:
         """Resend undecided results, and report UNKNOWN for interrupted starts that cannot be rerun."""
-        for start, answer in list(self._unread.values()):
-            self._start_task(self._send(start, answer))
-        for key, start in self._unanswered.items():
-            opened = self._open.under_token(*key)
-            if opened is not None and opened.tool in self._idempotent:
-                self._to_run_again[key] = start
+        for start, result in list(self._undecided_results.values()):
+            self._start_background_task(self._send(start, result))
+        for key, start in self._interrupted.items():
+            open_dispatch = self._dispatches.get(*key)
+            if open_dispatch is not None and open_dispatch.tool in self._idempotent:
+                self._pending_reruns[key] = start
             else:
-                self._answer_unknown(start)
+                self._report_unknown(start)
 
-    def _answer_unknown(self, start: Start) -> None:
+    def _report_unknown(self, start: Start) -> None:
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
-        self._start_task(self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED))
+        self._start_background_task(self._report_outcome(start, Outcome.UNKNOWN, None, _INTERRUPTED_REASON))
 
-    def _answer_fenced_repetitions(self) -> None:
+    def _report_fenced_reruns(self) -> None:
         """Report UNKNOWN for interrupted starts that were fenced before their rerun."""
-        for key in [key for key in self._to_run_again if self._open.under_token(*key) is None]:
-            self._answer_unknown(self._to_run_again.pop(key))
+        for key in [key for key in self._pending_reruns if self._dispatches.get(*key) is None]:
+            self._report_unknown(self._pending_reruns.pop(key))
 
-    async def _end(self) -> None:
+    async def _close(self) -> None:
         """Wait for the journal's last writes."""
-        await self._beginning.close()
-        await self._answering.close()
+        await self._start_writer.close()
+        await self._result_writer.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
         """Journal the settled starts, then the read positions. Periodically prune old starts."""
         if not self._stopping.is_set():
-            self._answer_fenced_repetitions()
+            self._report_fenced_reruns()
         settled = list(self._settled)
         now_ms = self._connection.now_ms()
-        await in_thread(self._starts.settle, settled, now_ms)
-        if settled and isinstance(self._starts, ErasesAnswers):
-            await in_thread(self._starts.erase, settled)
+        await in_thread(self._start_journal.settle, settled, now_ms)
+        if settled and isinstance(self._start_journal, SupportsErase):
+            await in_thread(self._start_journal.erase, settled)
         del self._settled[: len(settled)]
-        await in_thread(self._starts.move, positions)
-        if now_ms - self._forgot_at_ms > _FORGET_EVERY_MS:
-            self._forgot_at_ms = now_ms
-            await in_thread(self._starts.forget, now_ms - REMEMBER_MS)
+        await in_thread(self._start_journal.move, positions)
+        if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
+            self._pruned_at_ms = now_ms
+            await in_thread(self._start_journal.forget, now_ms - JOURNAL_RETENTION_MS)
 
     # ---- running a tool ----------------------------------------------------------------------------------------------
 
-    async def _act_on(self, opened: OpenDispatch) -> None:
+    async def _handle_dispatch(self, open_dispatch: OpenDispatch) -> None:
         """Claim the dispatch in the journal, run its tool, and report the result."""
-        function = self._tools.get(opened.tool)
+        function = self._tools.get(open_dispatch.tool)
         if function is None and self._unknown_tools == "leave":
-            self._warn_of(opened.tool)
+            self._warn_unknown_tool(open_dispatch.tool)
             return
-        dispatch = await self._dispatch(opened)
-        start = Start(opened.call_id, opened.token, new_id(), opened.decided_at_ms)
-        if not await self._claim_start(start, opened):
+        dispatch = await self._load_dispatch(open_dispatch)
+        start = Start(open_dispatch.call_id, open_dispatch.token, new_id(), open_dispatch.decided_at_ms)
+        if not await self._claim_start(start, open_dispatch):
             return
-        if self._open.under_token(opened.call_id, opened.token) is None:
-            await self._answer_not_run(start)
+        if self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is None:
+            await self._report_not_run(start)
             return
         run = ToolRun(
-            opened.call_id,
-            opened.tool,
+            open_dispatch.call_id,
+            open_dispatch.tool,
             dispatch.arguments,
-            opened.token,
+            open_dispatch.token,
             dispatch.idempotency_key,
             start.execution_id,
-            self._deadline_s(opened),
-            opened.attempt,
+            self._deadline_s(open_dispatch),
+            open_dispatch.attempt,
         )
         if function is not None:
-            self._missing_compensators.look_for(opened.tool)
-        messages = records_messages(self._connection)
-        no_effect = self._no_effect.get(opened.tool)
-        outcome, payload, why = await run_tool(function or _no_such_tool, run, messages=messages, no_effect=no_effect)
-        await self._answer(start, outcome, payload, why)
+            self._compensator_check.warn_if_missing(open_dispatch.tool)
+        include_messages = should_record_messages(self._connection)
+        no_effect = self._no_effect.get(open_dispatch.tool)
+        outcome, payload, reason = await run_tool(
+            function or _no_such_tool, run, include_messages=include_messages, no_effect=no_effect
+        )
+        await self._report_outcome(start, outcome, payload, reason)
 
-    def _warn_of(self, tool: str) -> None:
-        if tool not in self._warned:
-            self._warned.add(tool)
+    def _warn_unknown_tool(self, tool: str) -> None:
+        if tool not in self._warned_tools:
+            self._warned_tools.add(tool)
             log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
 
-    async def _claim_start(self, start: Start, opened: OpenDispatch) -> bool:
+    async def _claim_start(self, start: Start, open_dispatch: OpenDispatch) -> bool:
         """Journal the start, and return whether the tool may run.
 
         It may if this is the token's first start, or the rerun of an idempotent tool. If another gateway has claimed
         the token, that gateway reports the result, after a restart if necessary.
         """
-        key = opened.call_id, opened.token
-        if self._to_run_again.pop(key, None) is not None:
-            await retry(lambda: in_thread(self._starts.begin_again, start))
+        key = open_dispatch.call_id, open_dispatch.token
+        if self._pending_reruns.pop(key, None) is not None:
+            await retry(lambda: in_thread(self._start_journal.begin_again, start))
             return True
-        if key in self._unanswered:
+        if key in self._interrupted:
             return False
-        existing = await self._beginning.do(start)
+        existing = await self._start_writer.submit(start)
         if existing is None:
             return True
         if existing.start.execution_id != start.execution_id:
             return False
         # Getting our own start back means that it was recorded, but a database failover may have lost an earlier start
         # of this token. Treat it as interrupted.
-        self._unanswered[key] = start
-        if opened.tool not in self._idempotent:
-            self._answer_unknown(start)
+        self._interrupted[key] = start
+        if open_dispatch.tool not in self._idempotent:
+            self._report_unknown(start)
             return False
         return True
 
-    async def _answer_not_run(self, start: Start) -> None:
+    async def _report_not_run(self, start: Start) -> None:
         """Report a call that was fenced between journaling its start and running its tool.
 
         It had no effect, unless a previous process ran the tool.
         """
-        if (start.call_id, start.token) in self._unanswered:
-            await self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED)
+        if (start.call_id, start.token) in self._interrupted:
+            await self._report_outcome(start, Outcome.UNKNOWN, None, _INTERRUPTED_REASON)
         else:
-            await self._answer(start, Outcome.FAILURE, None)
+            await self._report_outcome(start, Outcome.FAILURE, None)
 
     # ---- reporting results -------------------------------------------------------------------------------------------
 
-    def _record_answers(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
+    def _record_results(self, results: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
         """Journal a batch of results. The batch writer expects one return value per item."""
-        self._starts.answer(answers)
-        return [None] * len(answers)
+        self._start_journal.answer(results)
+        return [None] * len(results)
 
-    async def _answer(self, start: Start, outcome: Outcome, payload: bytes | None, why: str = "") -> None:
+    async def _report_outcome(self, start: Start, outcome: Outcome, payload: bytes | None, reason: str = "") -> None:
         """Journal a result, then send it. `reason` explains an unknown outcome."""
-        answer = RecordedAnswer(new_id(why), outcome, payload)
-        fenced: FencedError | None = None
+        result = RecordedAnswer(new_id(reason), outcome, payload)
+        fenced_error: FencedError | None = None
         try:
-            await self._answering.do((start, answer))
+            await self._result_writer.submit((start, result))
         except FencedError as error:
             # Another process has taken over this gateway's name and reported UNKNOWN for this start. Send the real
             # result anyway, as the only evidence of the effect: the processor rejects it and dispatches an undo.
-            fenced = error
-        await self._send(start, answer)
-        if fenced is not None:
-            raise fenced
+            fenced_error = error
+        await self._send(start, result)
+        if fenced_error is not None:
+            raise fenced_error
 
-    async def _send(self, start: Start, answer: RecordedAnswer) -> None:
+    async def _send(self, start: Start, result: RecordedAnswer) -> None:
         """Append the result, retrying until it is acknowledged. Drop the payload if it is too large."""
         event = Result(
-            answer.event_id,
+            result.event_id,
             start.call_id,
             start.token.epoch,
             start.token.incarnation,
             start.execution_id,
-            answer.outcome,
-            answer.payload,
+            result.outcome,
+            result.payload,
             self.name,
             self._connection.now_ms(),
         )
-        self._unread[answer.event_id] = start, answer
+        self._undecided_results[result.event_id] = start, result
         try:
             await retry(lambda: self._connection.append(event))
         except TooLargeError as error:
-            if answer.payload is None:
+            if result.payload is None:
                 raise
             log.warning("an answer could not be sent", call_id=start.call_id, why=str(error))
-            await self._answer_without_payload(start, answer)
+            await self._report_without_payload(start, result)
 
-    async def _answer_without_payload(self, start: Start, answer: RecordedAnswer) -> None:
+    async def _report_without_payload(self, start: Start, result: RecordedAnswer) -> None:
         """Replace an oversized result. A success becomes UNKNOWN and is undone, since the planner cannot get it."""
-        self._unread.pop(answer.event_id, None)
-        if answer.outcome is Outcome.SUCCESS:
-            await self._answer(start, Outcome.UNKNOWN, None, Why.SIZE)
+        self._undecided_results.pop(result.event_id, None)
+        if result.outcome is Outcome.SUCCESS:
+            await self._report_outcome(start, Outcome.UNKNOWN, None, Why.SIZE)
         else:
-            await self._answer(start, answer.outcome, None)
+            await self._report_outcome(start, result.outcome, None)
 
-    def _read_back(self, committed: CommittedDecision) -> None:
+    def _on_decision(self, committed: CommittedDecision) -> None:
         """Settle a start once its result is decided, or replace the result if it was rejected as oversized."""
         decision = committed.decision
-        unread = self._unread.get(decision.input.event_id)
-        if unread is None or decision.event is not EventType.RESULT or decision.call_id != unread[0].call_id:
+        undecided = self._undecided_results.get(decision.input.event_id)
+        if undecided is None or decision.event is not EventType.RESULT or decision.call_id != undecided[0].call_id:
             return
-        start, answer = self._unread.pop(decision.input.event_id)
+        start, result = self._undecided_results.pop(decision.input.event_id)
         if decision.reason is Reason.OVERSIZED:
             log.warning("an answer is larger than max_body_bytes", call_id=start.call_id)
-            self._start_task(self._answer_without_payload(start, answer))
+            self._start_background_task(self._report_without_payload(start, result))
         else:
             self._settled.append(start)
 

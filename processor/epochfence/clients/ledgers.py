@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.round_trip import UnansweredError, ask, new_id
+from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.round_trip import UnansweredError, new_id, submit_event
 from epochfence.errors import LogError, UsageError, must_be, must_be_text
 from epochfence.log.archive_marks import is_archive_mark
 from epochfence.log.committed_decision import CommittedDecision
@@ -24,12 +24,12 @@ from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerAnswer, LedgerVerdict
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
-_NEARBY_MOST = 4_000
-_NEARBY_APART = 64
+_MAX_PREFETCH_DECISIONS = 4_000
+_MAX_PREFETCH_GAP = 64
 """If entries are more than this many decisions apart, fetching each one is faster than a range read."""
-_NEARBY_LAZILY = 8
+_INITIAL_READ_AHEAD = 8
 _CACHE_BYTES = 32 << 20
-_BYTES_OF_AN_ENTRY = 400
+_ENTRY_OVERHEAD_BYTES = 400
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class EntryTooLargeError(TooLargeError):
     """An entry is larger than max_body_bytes. The ledger has not changed."""
 
 
-def name_in_log(name: str) -> str:
+def to_stored_name(name: str) -> str:
     """Validate a ledger name and return its stored form. A long name is truncated and suffixed with its hash."""
     must_be(str, name=name)
     try:
@@ -97,8 +97,8 @@ class Ledgers:
         must_be_text(source=source)
         self._connection = connection
         self._source = source
-        self._answer_timeout_ms = answer_timeout_ms
-        self._known = _KnownEntries()
+        self._decision_timeout_ms = answer_timeout_ms
+        self._cache = _EntryCache()
 
     async def append(
         self, name: str, body: bytes, *, expect: int | None = None, keep_ms: int = 0, event_id: str = ""
@@ -115,47 +115,49 @@ class Ledgers:
         if expect is not None and (type(expect) is not int or not 0 <= expect < 10**18):
             raise UsageError(f"expect is {expect!r}: it must be a whole number from 0")
         try:
-            return await self._ask(name, ledgers.APPEND, body, expect, keep_ms, event_id)
+            return await self._request(name, ledgers.APPEND, body, expect, keep_ms, event_id)
         except TooLargeError as error:
-            raise EntryTooLargeError(f"an entry of {name_in_log(name)!r} is too large: {error}") from None
+            raise EntryTooLargeError(f"an entry of {to_stored_name(name)!r} is too large: {error}") from None
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """Fetch a ledger's state without creating it. `keep_ms` extends the retention of an existing ledger."""
-        return await self._ask(name, ledgers.HEAD, None, None, keep_ms, "")
+        return await self._request(name, ledgers.HEAD, None, None, keep_ms, "")
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """Reject all further appends, creating the ledger if needed. Closing again only extends its retention."""
-        return await self._ask(name, ledgers.CLOSE, None, None, keep_ms, "")
+        return await self._request(name, ledgers.CLOSE, None, None, keep_ms, "")
 
-    async def _ask(
+    async def _request(
         self, name: str, action: str, body: bytes | None, expect: int | None, keep_ms: int, event_id: str
     ) -> LedgerHead:
         if type(keep_ms) is not int or not 0 <= keep_ms <= MAX_KEEP_MS:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
         now_ms = self._connection.now_ms()
-        in_log = name_in_log(name)
-        event = ledgers.request(event_id or new_id(), in_log, action, body, expect, keep_ms, self._source, now_ms)
+        stored_name = to_stored_name(name)
+        event = ledgers.request(event_id or new_id(), stored_name, action, body, expect, keep_ms, self._source, now_ms)
         with self._connection.watch(event.call_id) as watch:
-            committed = await ask(self._connection, watch, event, self._answer_timeout_ms, skipped=self._known.note)
-        answer = _answer_in(committed, len(body or b""))
-        self._known.note_answer(committed, answer)
-        ledger = answer.ledger
+            committed = await submit_event(
+                self._connection, watch, event, self._decision_timeout_ms, on_skipped=self._cache.add
+            )
+        response = _parse_response(committed, len(body or b""))
+        self._cache.add_response(committed, response)
+        ledger = response.ledger
         return LedgerHead(
             name,
             ledger.incarnation,
             ledger.entries,
             ledger.closed,
-            answer.said in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
+            response.said in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
             committed.decision.input.timestamp_ms,
-            answer.retention_ms,
-            answer.max_body_bytes,
+            response.retention_ms,
+            response.max_body_bytes,
             committed.partition,
             ledger.newest_seq,
         )
 
     async def entries(self, head: LedgerHead, after: int = 0) -> list[LedgerEntry]:
         """Fetch entries `after + 1` through `head.count`, oldest first. Raises like `newest_first`."""
-        newest_first = [entry async for entry in self._back_to(head, after, lazily=False)]
+        newest_first = [entry async for entry in self._iter_backward(head, after, lazily=False)]
         return newest_first[::-1]
 
     def newest_first(self, head: LedgerHead) -> AsyncIterator[LedgerEntry]:
@@ -163,9 +165,9 @@ class Ledgers:
 
         Raises ClusterError if the log is unavailable, and LogError if an entry is missing.
         """
-        return self._back_to(head, 0, lazily=True)
+        return self._iter_backward(head, 0, lazily=True)
 
-    async def _back_to(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
+    async def _iter_backward(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
         """Yield entries from the newest down to `after + 1`, or to a marker that says the rest is archived."""
         seq = head.newest_seq
         after = max(after, 0)
@@ -173,64 +175,64 @@ class Ledgers:
             read_ahead = number - 1 - after
             # The caller may stop early, so grow the read-ahead with the number of entries consumed.
             if lazily:
-                read_ahead = min(read_ahead, max(_NEARBY_LAZILY, head.count - number))
-            linked = self._known.get(head.partition, seq) or await self._look_up(head, seq, read_ahead)
+                read_ahead = min(read_ahead, max(_INITIAL_READ_AHEAD, head.count - number))
+            linked = self._cache.get(head.partition, seq) or await self._fetch_entry(head, seq, read_ahead)
             if linked is None or (linked.incarnation, linked.entry.number) != (head.incarnation, number):
                 raise LogError(
                     f"{self._connection.prefix}decisions[{head.partition}] seq {seq} is not the entry {number} of "
-                    f"{name_in_log(head.name)!r}. `epochfence audit verify` shows more"
+                    f"{to_stored_name(head.name)!r}. `epochfence audit verify` shows more"
                 )
             yield linked.entry
             if is_archive_mark(head.name, linked.entry.body):
                 return
             seq = linked.previous_seq
 
-    async def _look_up(self, head: LedgerHead, seq: int, read_ahead: int) -> "_LinkedEntry | None":
+    async def _fetch_entry(self, head: LedgerHead, seq: int, read_ahead: int) -> "_LinkedEntry | None":
         """Fetch the entry in decision `seq`, or None if it has none. Raises UnansweredError on timeout.
 
         If entries are close together, also prefetch about `read_ahead` earlier ones into the cache.
         """
         connection = self._connection
         try:
-            async with timeout(self._answer_timeout_ms / 1000):
+            async with timeout(self._decision_timeout_ms / 1000):
                 committed = await connection.decision(head.partition, seq)
-                linked = self._known.note(committed)
-                if linked is None or read_ahead < 2 or self._known.get(head.partition, linked.previous_seq) is not None:
+                linked = self._cache.add(committed)
+                if linked is None or read_ahead < 2 or self._cache.get(head.partition, linked.previous_seq) is not None:
                     return linked
-                apart = seq - linked.previous_seq
-                if apart <= _NEARBY_APART:
+                gap = seq - linked.previous_seq
+                if gap <= _MAX_PREFETCH_GAP:
                     # Extrapolate from this gap, with a margin because gaps vary.
-                    back = min(_NEARBY_MOST, 4 * apart * read_ahead)
-                    for earlier in await reader_of(connection).decisions_near(committed, back):
-                        self._known.note(earlier)
+                    prefetch_count = min(_MAX_PREFETCH_DECISIONS, 4 * gap * read_ahead)
+                    for earlier in await as_log_reader(connection).decisions_near(committed, prefetch_count):
+                        self._cache.add(earlier)
                 return linked
         except TimeoutError:
-            within = f"within {self._answer_timeout_ms:,} ms"
-            raise UnansweredError(f"an entry of {name_in_log(head.name)!r} could not be read {within}") from None
+            within = f"within {self._decision_timeout_ms:,} ms"
+            raise UnansweredError(f"an entry of {to_stored_name(head.name)!r} could not be read {within}") from None
 
 
-def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
+def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
     """Extract the ledger response from a decision, or raise if the request itself was rejected."""
     decision = committed.decision
-    answer = ledger_answer(committed.decision)
-    if answer is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
+    response = ledger_answer(committed.decision)
+    if response is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
         raise LedgersUnavailableError(
             f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.FIRST_RULES}: "
             "upgrade the processor, and remove its setting rules_version. On a file, an older program has started the "
             "processor: when no older program is left, end the processor too. `epochfence doctor` shows its process"
         )
-    if answer is None:
+    if response is None:
         raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {decision.reason}")
-    if answer.said is LedgerVerdict.MALFORMED:
-        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {answer.said}")
-    if answer.said is LedgerVerdict.OVERSIZED:
-        raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {answer.max_body_bytes:,}")
-    if answer.said is LedgerVerdict.EXPIRED:
+    if response.said is LedgerVerdict.MALFORMED:
+        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {response.said}")
+    if response.said is LedgerVerdict.OVERSIZED:
+        raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {response.max_body_bytes:,}")
+    if response.said is LedgerVerdict.EXPIRED:
         raise UsageError(
-            f"a request to {decision.call_id!r} was older than retention_ms ({answer.retention_ms:,}) when it reached "
+            f"a request to {decision.call_id!r} was older than retention_ms ({response.retention_ms:,}) when it reached "
             "the log. Check the clock of this machine"
         )
-    return answer
+    return response
 
 
 class _LinkedEntry(NamedTuple):
@@ -241,35 +243,35 @@ class _LinkedEntry(NamedTuple):
     previous_seq: int
 
 
-class _KnownEntries:
+class _EntryCache:
     """An LRU cache of entries by (partition, seq). Decisions are immutable, so it needs no invalidation."""
 
     def __init__(self) -> None:
-        self._linked: OrderedDict[tuple[int, int], _LinkedEntry] = OrderedDict()
-        self._bytes = 0
+        self._entries: OrderedDict[tuple[int, int], _LinkedEntry] = OrderedDict()
+        self._size_bytes = 0
 
     def get(self, partition: int, seq: int) -> _LinkedEntry | None:
-        linked = self._linked.get((partition, seq))
+        linked = self._entries.get((partition, seq))
         if linked is not None:
-            self._linked.move_to_end((partition, seq))
+            self._entries.move_to_end((partition, seq))
         return linked
 
-    def note(self, committed: CommittedDecision) -> _LinkedEntry | None:
+    def add(self, committed: CommittedDecision) -> _LinkedEntry | None:
         """Cache and return the decision's entry, or return None if it has none."""
-        linked = self._linked.get((committed.partition, committed.decision.seq))
-        return linked or self.note_answer(committed, ledger_answer(committed.decision))
+        linked = self._entries.get((committed.partition, committed.decision.seq))
+        return linked or self.add_response(committed, ledger_answer(committed.decision))
 
-    def note_answer(self, committed: CommittedDecision, answer: LedgerAnswer | None) -> _LinkedEntry | None:
+    def add_response(self, committed: CommittedDecision, response: LedgerAnswer | None) -> _LinkedEntry | None:
         """Like `add`, for a decision whose response is already parsed."""
-        place = committed.partition, committed.decision.seq
-        if place in self._linked:
-            return self._linked[place]
-        if answer is None or answer.body is None:
+        position = committed.partition, committed.decision.seq
+        if position in self._entries:
+            return self._entries[position]
+        if response is None or response.body is None:
             return None
-        entry = LedgerEntry(answer.ledger.entries, answer.body, committed.decision.input.timestamp_ms)
-        linked = self._linked[place] = _LinkedEntry(entry, answer.ledger.incarnation, answer.previous_seq)
-        self._bytes += len(entry.body) + _BYTES_OF_AN_ENTRY
-        while self._bytes > _CACHE_BYTES:
-            _, oldest = self._linked.popitem(last=False)
-            self._bytes -= len(oldest.entry.body) + _BYTES_OF_AN_ENTRY
+        entry = LedgerEntry(response.ledger.entries, response.body, committed.decision.input.timestamp_ms)
+        linked = self._entries[position] = _LinkedEntry(entry, response.ledger.incarnation, response.previous_seq)
+        self._size_bytes += len(entry.body) + _ENTRY_OVERHEAD_BYTES
+        while self._size_bytes > _CACHE_BYTES:
+            _, oldest = self._entries.popitem(last=False)
+            self._size_bytes -= len(oldest.entry.body) + _ENTRY_OVERHEAD_BYTES
         return linked

@@ -14,7 +14,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action
 
-HELD_MAX_BYTES = 64 << 20
+MAX_CACHED_BYTES = 64 << 20
 """Memory budget for bodies (arguments and evidence). Beyond it, they are refetched from the log on demand."""
 
 
@@ -38,7 +38,7 @@ class OpenDispatch:
     dispatch: Dispatch | None
 
     @property
-    def held_bytes(self) -> int:
+    def cached_bytes(self) -> int:
         if self.dispatch is None:
             return 0
         return _body_bytes(self.dispatch)
@@ -50,54 +50,54 @@ class OpenDispatches:
     Uses a few hundred bytes per dispatch, plus up to `max_cached_bytes` of bodies.
     """
 
-    def __init__(self, wanted: Callable[[Dispatch], bool], held_max_bytes: int = HELD_MAX_BYTES) -> None:
-        self._wanted = wanted
-        self._held_max_bytes = held_max_bytes
-        self._held_bytes = 0
-        self._of_call: dict[str, OpenDispatch] = {}
+    def __init__(self, dispatch_filter: Callable[[Dispatch], bool], max_cached_bytes: int = MAX_CACHED_BYTES) -> None:
+        self._filter = dispatch_filter
+        self._max_cached_bytes = max_cached_bytes
+        self._cached_bytes = 0
+        self._by_call_id: dict[str, OpenDispatch] = {}
         self._offsets: dict[int, dict[int, None]] = {}
         """Partition -> offsets of its open dispatches, ascending."""
-        self._fresh: dict[str, OpenDispatch] = {}
+        self._new: dict[str, OpenDispatch] = {}
         """call_id -> dispatch that `pop_new` has not yielded yet."""
         self._next_offsets: dict[int, int] = {}
 
     def __len__(self) -> int:
-        return len(self._of_call)
+        return len(self._by_call_id)
 
     def __iter__(self) -> Iterator[OpenDispatch]:
-        return iter(self._of_call.values())
+        return iter(self._by_call_id.values())
 
-    def take(self, committed: CommittedDecision) -> None:
+    def apply(self, committed: CommittedDecision) -> None:
         """Apply a decision. Each partition's decisions must arrive in order."""
         decision = committed.decision
         # For example, a malformed event or an unknown call_id.
         if decision.status is None:
             return
-        opened = self._of_call.get(decision.call_id)
-        if opened is not None and ends_dispatch(decision, opened.action, opened.token):
-            self._drop(opened)
+        open_dispatch = self._by_call_id.get(decision.call_id)
+        if open_dispatch is not None and ends_dispatch(decision, open_dispatch.action, open_dispatch.token):
+            self._drop(open_dispatch)
         dispatch = get_runnable_dispatch(decision)
-        if dispatch is not None and self._wanted(dispatch):
+        if dispatch is not None and self._filter(dispatch):
             self._add(committed, dispatch)
 
-    def read_up_to(self, next_offsets: Mapping[int, int]) -> None:
+    def advance(self, next_offsets: Mapping[int, int]) -> None:
         """Record that all decisions before these offsets have been applied."""
         self._next_offsets |= next_offsets
 
     def drop_before(self, offsets: Mapping[int, int]) -> None:
         """Drop dispatches before these offsets. The decisions that ended them were archived before being read."""
-        for opened in list(self):
-            if opened.offset < offsets.get(opened.partition, 0):
-                self._drop(opened)
+        for open_dispatch in list(self):
+            if open_dispatch.offset < offsets.get(open_dispatch.partition, 0):
+                self._drop(open_dispatch)
 
-    def leave(self, call_id: str, token: FenceToken) -> None:
+    def discard(self, call_id: str, token: FenceToken) -> None:
         """Drop a dispatch whose outcome will not be reported."""
-        if (opened := self.under_token(call_id, token)) is not None:
-            self._drop(opened)
+        if (open_dispatch := self.get(call_id, token)) is not None:
+            self._drop(open_dispatch)
 
     def _add(self, committed: CommittedDecision, dispatch: Dispatch) -> None:
-        fits = self._held_bytes + _body_bytes(dispatch) <= self._held_max_bytes
-        opened = OpenDispatch(
+        fits_in_cache = self._cached_bytes + _body_bytes(dispatch) <= self._max_cached_bytes
+        open_dispatch = OpenDispatch(
             committed.decision.call_id,
             dispatch.action,
             dispatch.tool,
@@ -108,47 +108,47 @@ class OpenDispatches:
             committed.timestamp_ms,
             dispatch.attempt,
             dispatch.timeout_ms,
-            dispatch if fits else None,
+            dispatch if fits_in_cache else None,
         )
-        self._held_bytes += opened.held_bytes
-        self._of_call[opened.call_id] = self._fresh[opened.call_id] = opened
-        self._offsets.setdefault(opened.partition, {})[opened.offset] = None
+        self._cached_bytes += open_dispatch.cached_bytes
+        self._by_call_id[open_dispatch.call_id] = self._new[open_dispatch.call_id] = open_dispatch
+        self._offsets.setdefault(open_dispatch.partition, {})[open_dispatch.offset] = None
 
-    def _drop(self, opened: OpenDispatch) -> None:
-        self._held_bytes -= opened.held_bytes
-        del self._of_call[opened.call_id]
-        del self._offsets[opened.partition][opened.offset]
-        if self._fresh.get(opened.call_id) is opened:
-            del self._fresh[opened.call_id]
+    def _drop(self, open_dispatch: OpenDispatch) -> None:
+        self._cached_bytes -= open_dispatch.cached_bytes
+        del self._by_call_id[open_dispatch.call_id]
+        del self._offsets[open_dispatch.partition][open_dispatch.offset]
+        if self._new.get(open_dispatch.call_id) is open_dispatch:
+            del self._new[open_dispatch.call_id]
 
     @property
-    def has_fresh(self) -> bool:
-        return bool(self._fresh)
+    def has_new(self) -> bool:
+        return bool(self._new)
 
-    def take_fresh(self) -> Iterator[OpenDispatch]:
+    def pop_new(self) -> Iterator[OpenDispatch]:
         """Yield each newly opened dispatch once, in decision order."""
-        while self._fresh:
-            yield self._fresh.pop(next(iter(self._fresh)))
+        while self._new:
+            yield self._new.pop(next(iter(self._new)))
 
-    def under_token(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
+    def get(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
         """Return the call's open dispatch if it has this token, otherwise None."""
-        opened = self._of_call.get(call_id)
-        if opened is not None and opened.token == token:
-            return opened
+        open_dispatch = self._by_call_id.get(call_id)
+        if open_dispatch is not None and open_dispatch.token == token:
+            return open_dispatch
         return None
 
-    def take_bodies(self, opened: OpenDispatch) -> Dispatch | None:
+    def pop_cached_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch | None:
         """Evict and return the full dispatch, or return None if it is not cached."""
-        dispatch = opened.dispatch
-        self._held_bytes -= opened.held_bytes
-        opened.dispatch = None
+        dispatch = open_dispatch.dispatch
+        self._cached_bytes -= open_dispatch.cached_bytes
+        open_dispatch.dispatch = None
         return dispatch
 
     def positions(self) -> dict[int, int]:
         """Return each partition's safe resume offset: its oldest open dispatch, or else the next unread offset."""
         return {
-            number: next(iter(self._offsets.get(number, ())), next_offset)
-            for number, next_offset in self._next_offsets.items()
+            partition: next(iter(self._offsets.get(partition, ())), next_offset)
+            for partition, next_offset in self._next_offsets.items()
         }
 
 

@@ -18,10 +18,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from epochfence.call_view.progress import ends_call
-from epochfence.clients.closing_lookup import find_last_step
+from epochfence.clients.closing_lookup import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
+from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, prepares_keeping, signed_note
@@ -35,8 +35,11 @@ from epochfence.stories.closings import describe_closing
 from epochfence.stories.sentences import is_named
 from epochfence.system.asyncio_compat import timeout
 
-_OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
-_AT_ONCE = 500
+_OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
+    Status.INFLIGHT: State.RUNNING,
+    Status.COMPENSATING: State.BEING_UNDONE,
+}
+_BATCH_SIZE = 500
 _MAX_REQUESTS = 8
 """Closing a call takes at most three requests, plus one per epoch that another client starts meanwhile."""
 
@@ -104,7 +107,7 @@ class Operator:
         must_be_text(name=name)
         self._connection = connection
         self._name = name
-        self._answer_timeout_ms = answer_timeout_ms
+        self._decision_timeout_ms = answer_timeout_ms
 
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
@@ -118,28 +121,28 @@ class Operator:
         """
         has_exact_name = False
 
-        def wanted(record: CallRecord) -> bool:
+        def matches(record: CallRecord) -> bool:
             nonlocal has_exact_name
             has_exact_name = has_exact_name or record.tool == tool  # a settled call counts too
             if tool is not None and not is_named(record.tool, tool):
                 return False
-            waits_since_ms = _waits_since_ms(record)
-            if waits_since_ms < (since_ms or 0) or (until_ms is not None and waits_since_ms >= until_ms):
+            waiting_since_ms = _waiting_since_ms(record)
+            if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
                 return False
             return record.may_stand or record.has_flagged_effect
 
-        calls = await reader_of(self._connection).calls(wanted)
+        records = await as_log_reader(self._connection).calls(matches)
         if has_exact_name:
-            calls = [record for record in calls if record.tool == tool]
-        return sorted(calls, key=_waits_since_ms)
+            records = [record for record in records if record.tool == tool]
+        return sorted(records, key=_waiting_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
         """Dispatch the undo again, even if the call has used up its epochs (docs/protocol.md, row 13)."""
         with self._connection.watch(call_id) as watch:
-            asked = await self._ask_for_state(watch, call_id)
-            fenced = await self._send_fence(watch, asked.decision)
-            await self._require_unsettled(fenced)
-            yield fenced
+            state_response = await self._query_resolvable_state(watch, call_id)
+            fence_response = await self._send_fence(watch, state_response.decision)
+            await self._require_unsettled(fence_response)
+            yield fence_response
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
         """Re-escalate a call after `compensate_again`, so that it stays listed until its undo succeeds.
@@ -151,7 +154,7 @@ class Operator:
             new_id(), again.call_id, again.live_epoch, again.incarnation, Cause.WATCHDOG, self._name, now_ms
         )
         with self._connection.watch(again.call_id) as watch:
-            return await ask(self._connection, watch, event, self._answer_timeout_ms)
+            return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
@@ -162,33 +165,33 @@ class Operator:
         that cannot be retried is yielded with the reason.
         """
         ids = iter(call_ids)
-        silence = _Silence(silence_ms / 1000)
-        while batch := list(islice(ids, _AT_ONCE)):
-            tasks = [asyncio.ensure_future(self._undo_and_follow(call_id, silence)) for call_id in batch]
+        idle_timer = _IdleTimer(silence_ms / 1000)
+        while batch := list(islice(ids, _BATCH_SIZE)):
+            tasks = [asyncio.ensure_future(self._retry_undo_and_wait(call_id, idle_timer)) for call_id in batch]
             try:
                 for resolved in asyncio.as_completed(tasks):
                     yield await resolved
             finally:
-                await end_tasks([task for task in tasks if not task.done()])
+                await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _undo_and_follow(self, call_id: str, silence: "_Silence") -> Resolved:
+    async def _retry_undo_and_wait(self, call_id: str, idle_timer: "_IdleTimer") -> Resolved:
         with self._connection.watch(call_id) as watch:
-            changes = _Changes(watch)
+            tracker = _ChangeTrackingWatch(watch)
             try:
-                asked = await self._ask_for_state(watch, call_id)
-                fenced = await self._send_fence(changes, asked.decision)
-                await self._require_unsettled(fenced)
+                state_response = await self._query_resolvable_state(watch, call_id)
+                fence_response = await self._send_fence(tracker, state_response.decision)
+                await self._require_unsettled(fence_response)
             except EpochfenceError as error:
-                if changes.newest is not None and ends_call(changes.newest.decision):
-                    return Resolved(call_id, changes.newest)
+                if tracker.newest is not None and ends_call(tracker.newest.decision):
+                    return Resolved(call_id, tracker.newest)
                 return Resolved(call_id, None, str(error))
-            silence.begin()
-            newest = changes.newest or fenced
+            idle_timer.start()
+            newest = tracker.newest or fence_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
-                committed = await silence.next_decision(changes)
+                committed = await idle_timer.next_decision(tracker)
                 if committed is None:
                     break
-                newest = changes.newest or committed
+                newest = tracker.newest or committed
             return Resolved(call_id, newest)
 
     async def done(
@@ -202,18 +205,18 @@ class Operator:
         Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late result or a
         new epoch. Raises UsageError if the note is too long.
         """
-        async for committed in self._close(call_id, self._remark(Why.BY_HAND, note), new_id(), reviewed):
+        async for committed in self._close(call_id, self._format_reason(Why.BY_HAND, note), new_id(), reviewed):
             yield committed
 
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
-        async for committed in self._close(call_id, self._remark(Why.KEPT, note), KEPT_EXECUTION_ID, reviewed):
+        async for committed in self._close(call_id, self._format_reason(Why.KEPT, note), KEPT_EXECUTION_ID, reviewed):
             yield committed
 
     async def _close(
-        self, call_id: str, remark: str, execution_id: str, reviewed: CallRecord | None
+        self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
         """Close a call with an OK. The first OK per compensation key determines the recorded resolution.
 
@@ -225,77 +228,77 @@ class Operator:
         shared key.
         """
         with self._connection.watch(call_id) as watch:
-            asked = await self._ask_for_state(watch, call_id)
-            state = asked.decision
+            state_response = await self._query_resolvable_state(watch, call_id)
+            state = state_response.decision
             if reviewed is not None and _has_changed(reviewed, state):
-                closing = await self._describe_closing(asked)
+                closing = await self._describe_closing(state_response)
                 raise CallChangedError(f"call {call_id!r} has changed since it was listed{closing and f' ({closing})'}")
             # A call with only a reported effect is already closed, so it needs a new epoch before it accepts an OK.
-            needs_epoch = not waits_for_a_person(state) and not await self._is_being_closed(asked)
-            changes = _Changes(watch)
+            needs_new_epoch = not needs_operator(state) and not await self._is_being_closed(state_response)
+            tracker = _ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
-                if needs_epoch:
-                    answer = await self._send_fence(changes, state, Why.KEEPING)
+                if needs_new_epoch:
+                    response = await self._send_fence(tracker, state, Why.KEEPING)
                 else:
-                    answer = await self._send_ok(changes, state, remark, execution_id)
-                if changes.ending is None:
-                    await self._require_unsettled(answer)
-                yield answer
-                if changes.ending is not None:
-                    if changes.ending is not answer:
-                        yield changes.ending
+                    response = await self._send_ok(tracker, state, reason, execution_id)
+                if tracker.terminal is None:
+                    await self._require_unsettled(response)
+                yield response
+                if tracker.terminal is not None:
+                    if tracker.terminal is not response:
+                        yield tracker.terminal
                     return
                 # After a fence, send the OK. After an ineffective OK, fence, unless another client already has.
-                needs_epoch = not needs_epoch and answer.decision.live_epoch == state.live_epoch
-                state = answer.decision
+                needs_new_epoch = not needs_new_epoch and response.decision.live_epoch == state.live_epoch
+                state = response.decision
 
-    async def _is_being_closed(self, asked: CommittedDecision) -> bool:
+    async def _is_being_closed(self, state_response: CommittedDecision) -> bool:
         """Whether another operator has started an epoch to close a reported effect, but not yet sent the OK."""
-        if asked.decision.live_epoch == asked.decision.committed_epoch:
+        if state_response.decision.live_epoch == state_response.decision.committed_epoch:
             return False
-        step = await find_last_step(self._connection, asked)
-        return step is not None and prepares_keeping(step)
+        transition = await find_last_transition(self._connection, state_response)
+        return transition is not None and prepares_keeping(transition)
 
-    async def _require_unsettled(self, answer: CommittedDecision) -> None:
+    async def _require_unsettled(self, response: CommittedDecision) -> None:
         """Raise NothingToResolveError if the response shows that the call is already closed."""
-        if answer.decision.reason is Reason.ALREADY_COMMITTED:
-            raise _nothing_to_resolve(answer.decision, await self._describe_closing(answer))
+        if response.decision.reason is Reason.ALREADY_COMMITTED:
+            raise _build_nothing_to_resolve_error(response.decision, await self._describe_closing(response))
 
     async def _describe_closing(self, later: CommittedDecision) -> str:
         """Describe who closed the call with an OK. Return "" if it is open, or if that is unknown."""
         if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
             return ""
         with suppress(ClusterError):
-            step = await find_last_step(self._connection, later)
-            if step is not None and step.outcome is Outcome.OK:
-                return describe_closing(step)
+            transition = await find_last_transition(self._connection, later)
+            if transition is not None and transition.outcome is Outcome.OK:
+                return describe_closing(transition)
         return ""
 
-    def _remark(self, why: str, note: str) -> str:
+    def _format_reason(self, reason_code: str, note: str) -> str:
         """Combine the reason code and the signed note for `new_id`. Raises UsageError if the note is too long."""
         detail = signed_note(self._name, note)
         if len(detail) > DETAIL_CHARACTERS:
             raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
-        return f"{why}\n{detail}"
+        return f"{reason_code}\n{detail}"
 
-    async def _ask_for_state(self, watch: Watch, call_id: str) -> CommittedDecision:
+    async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """Query the call's state. Raises NoSuchCallError or NothingToResolveError.
 
         A call that might have a reported effect is accepted, because only the response to a fence reveals whether it
         does.
         """
-        event = question(call_id, self._name, self._connection.now_ms())
-        asked = await ask(self._connection, watch, event, self._answer_timeout_ms)
-        decision = asked.decision
+        event = build_state_query(call_id, self._name, self._connection.now_ms())
+        state_response = await submit_event(self._connection, watch, event, self._decision_timeout_ms)
+        decision = state_response.decision
         if decision.status is None:
             raise NoSuchCallError(f"there is no call {call_id!r}: it was never opened, or it is forgotten")
-        if not waits_for_a_person(decision) and not _may_have_reported_effect(decision):
-            raise _nothing_to_resolve(decision)
-        return asked
+        if not needs_operator(decision) and not _may_have_reported_effect(decision):
+            raise _build_nothing_to_resolve_error(decision)
+        return state_response
 
-    async def _send_fence(self, watch: Watch, state: Decision, why: str = "") -> CommittedDecision:
+    async def _send_fence(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
         event = Timeout(
-            new_id(why),
+            new_id(reason_code),
             state.call_id,
             state.live_epoch,
             state.incarnation,
@@ -303,12 +306,12 @@ class Operator:
             self._name,
             self._connection.now_ms(),
         )
-        return await ask(self._connection, watch, event, self._answer_timeout_ms)
+        return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
-    async def _send_ok(self, watch: Watch, state: Decision, remark: str, execution_id: str) -> CommittedDecision:
+    async def _send_ok(self, watch: Watch, state: Decision, reason: str, execution_id: str) -> CommittedDecision:
         assert state.incarnation is not None, "a call that waits for a person has been opened"
         event = Compensation(
-            new_id(remark),
+            new_id(reason),
             state.call_id,
             state.live_epoch,
             state.incarnation,
@@ -318,16 +321,16 @@ class Operator:
             self._name,
             self._connection.now_ms(),
         )
-        return await ask(self._connection, watch, event, self._answer_timeout_ms)
+        return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
 
-class _Changes(Watch):
+class _ChangeTrackingWatch(Watch):
     """Wraps a watch and records the latest state change, since a rejection does not show which event won a race."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self.newest: CommittedDecision | None = None
-        self.ending: CommittedDecision | None = None
+        self.terminal: CommittedDecision | None = None
         """The latest decision that ends the operator's request: it closes the call or reports another late effect."""
 
     def __exit__(self, *_: object) -> None:
@@ -338,37 +341,39 @@ class _Changes(Watch):
         if state_after(committed.decision) is not None:
             self.newest = committed
             if ends_call(committed.decision) or committed.decision.orphaned_effect:
-                self.ending = committed
+                self.terminal = committed
         return committed
 
 
-class _Silence:
+class _IdleTimer:
     """An inactivity timeout shared by many calls. A decision about any of them resets it."""
 
-    def __init__(self, most_s: float) -> None:
-        self._most_s = most_s
-        self._heard_s: float | None = None
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._last_activity_s: float | None = None
 
-    def begin(self) -> None:
-        if self._heard_s is None:
-            self._heard_s = asyncio.get_running_loop().time()
+    def start(self) -> None:
+        if self._last_activity_s is None:
+            self._last_activity_s = asyncio.get_running_loop().time()
 
     async def next_decision(self, watch: Watch) -> CommittedDecision | None:
         """Return the watch's next decision, or None once the timer expires."""
         clock = asyncio.get_running_loop().time
-        while self._heard_s is not None and (left_s := self._heard_s + self._most_s - clock()) > 0:
+        while (
+            self._last_activity_s is not None and (remaining_s := self._last_activity_s + self._timeout_s - clock()) > 0
+        ):
             try:
-                async with timeout(left_s):
+                async with timeout(remaining_s):
                     committed = await watch.next()
             except TimeoutError:
                 # Another call may have reset the timer.
                 continue
-            self._heard_s = clock()
+            self._last_activity_s = clock()
             return committed
         return None
 
 
-def _waits_since_ms(record: CallRecord) -> int:
+def _waiting_since_ms(record: CallRecord) -> int:
     if record.closed_at_ms is None:
         return record.live_since_ms
     return record.closed_at_ms
@@ -386,10 +391,10 @@ def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
     return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
 
 
-def _nothing_to_resolve(decision: Decision, closing: str = "") -> NothingToResolveError:
+def _build_nothing_to_resolve_error(decision: Decision, closing: str = "") -> NothingToResolveError:
     """`closing` describes who closed the call, if known."""
     if decision.status is not Status.COMMITTED:
-        outcome = _OPEN.get(decision.status, "failed")
+        outcome = _OPEN_STATE_BY_STATUS.get(decision.status, "failed")
     elif closing:
         outcome = closing
     elif decision.committed_by is CommittedBy.COMPENSATION:
@@ -404,13 +409,13 @@ def _nothing_to_resolve(decision: Decision, closing: str = "") -> NothingToResol
     )
 
 
-def waits_for_a_person(decision: Decision) -> bool:
+def needs_operator(decision: Decision) -> bool:
     """Whether the call is escalated or unsettled after this decision."""
     return decision.status is Status.ESCALATED or decision.unsettled
 
 
-def is_what_was_wanted(decision: Decision, *, done: bool) -> bool:
+def is_request_fulfilled(decision: Decision, *, done: bool) -> bool:
     """Whether the final decision closed the call (with `done`), or dispatched its undo again (without)."""
     if done:
-        return not waits_for_a_person(decision)
+        return not needs_operator(decision)
     return decision.verdict is Verdict.FENCE and decision.dispatch is not None

@@ -144,9 +144,9 @@ class Unknown:
 CallOutcome = Committed | Failed | Compensated | Compensating | Cancelled | Escalated | Unknown
 """The states in which a planner has nothing more to do."""
 
-Answer = Permit | CallOutcome
+PermitOrOutcome = Permit | CallOutcome
 
-_STATES = {
+_STATE_BY_OUTCOME_TYPE = {
     Committed: State.DONE,
     Failed: State.FAILED,
     Cancelled: State.FAILED,
@@ -159,8 +159,8 @@ _STATES = {
 }
 
 
-def state_of(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
+def outcome_to_state(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
     """Map an outcome to its user-facing `State`."""
     if getattr(outcome, "unsettled", False):
         return State.BEING_UNDONE
-    return _STATES[type(outcome)]
+    return _STATE_BY_OUTCOME_TYPE[type(outcome)]

@@ -15,23 +15,29 @@ from enum import StrEnum
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from epochfence.clients.bodies import Body, as_bytes, as_payload, must_be_functions
+from epochfence.clients.bodies import Body, as_bytes, as_payload, validate_tool_functions
 from epochfence.clients.call_ids import mint
-from epochfence.clients.call_state import CallHistory, opening_id
-from epochfence.clients.connections.interface import Connection, home_of, require_right_to_write
-from epochfence.clients.function_runner import OfLoop, ToolFunction
+from epochfence.clients.call_state import CallHistory, new_opening_id
+from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
+from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
 from epochfence.clients.outcomes import (
-    Answer,
     CallOutcome,
     Committed,
     Compensated,
     Compensating,
     Failed,
     Permit,
+    PermitOrOutcome,
     Unknown,
 )
-from epochfence.clients.planner_call import CallRun, RunningTools, next_until, result_of, timeout_of
-from epochfence.clients.round_trip import new_id, question
+from epochfence.clients.planner_call import (
+    CallDriver,
+    RunningTools,
+    build_result_event,
+    build_timeout_event,
+    wait_for_decision,
+)
+from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.errors import ClusterError, UsageError, must_be, must_be_function, must_be_text
 from epochfence.protocol.events import (
     MAX_MAX_EPOCHS,
@@ -52,11 +58,11 @@ DEFAULT_TIMEOUT_MS = 30_000
 GATEWAY = "gateway"
 
 
-def _member(kind: type[Choice], name: str, value: str) -> Choice:
+def _parse_enum(enum_type: type[Choice], name: str, value: str) -> Choice:
     try:
-        return kind(value)
+        return enum_type(value)
     except ValueError:
-        raise UsageError(f"{name} is {value!r:.60}: it must be {' or '.join(kind)}") from None
+        raise UsageError(f"{name} is {value!r:.60}: it must be {' or '.join(enum_type)}") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +98,8 @@ class Terms:
 
     def __post_init__(self) -> None:
         # The compiled event classes accept only enum members, not strings.
-        object.__setattr__(self, "policy", _member(Policy, "policy", self.policy))
-        object.__setattr__(self, "orphans", _member(Orphans, "orphans", self.orphans))
+        object.__setattr__(self, "policy", _parse_enum(Policy, "policy", self.policy))
+        object.__setattr__(self, "orphans", _parse_enum(Orphans, "orphans", self.orphans))
 
 
 def _in_connection_loop(
@@ -102,14 +108,14 @@ def _in_connection_loop(
     """Run the decorated method in the connection's event loop, whichever loop calls it."""
 
     @wraps(method)
-    async def called(self: "Planner", /, *args: Parameters.args, **named: Parameters.kwargs) -> Value:
-        home = home_of(self._connection)
-        if home is None:
-            return await method(self, *args, **named)
-        home.require_this_process()
-        return await home.do(method(self, *args, **named))
+    async def wrapper(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
+        owner_loop = get_owner_loop(self._connection)
+        if owner_loop is None:
+            return await method(self, *args, **kwargs)
+        owner_loop.require_same_process()
+        return await owner_loop.run(method(self, *args, **kwargs))
 
-    return called
+    return wrapper
 
 
 class Planner:
@@ -166,15 +172,15 @@ class Planner:
         self.name = name
         self._connection = connection
         self._terms = terms
-        self._answer_timeout_ms = answer_timeout_ms
+        self._decision_timeout_ms = answer_timeout_ms
         self._tools = RunningTools(connection, name, compensated_elsewhere)
 
     async def __aenter__(self) -> "Planner":
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
-        home = home_of(self._connection)
-        if home is None or home.is_this_process:
+        owner_loop = get_owner_loop(self._connection)
+        if owner_loop is None or owner_loop.is_current_process:
             await self.close()
 
     @_in_connection_loop
@@ -199,7 +205,7 @@ class Planner:
         runner: str = GATEWAY,
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> PermitOrOutcome:
         """Open a call and return its Permit. If the id already exists, return that call's state.
 
         - `call_id`: see `epochfence.clients.call_ids`. Defaults to a new id.
@@ -207,60 +213,60 @@ class Planner:
         - `runner`: the client that runs the tool. It acts on the committed dispatch, not on this return value.
         - `labels`: searchable strings, such as an order number.
         """
-        call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
-        return await self._ask(call)
+        call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
+        return await self._submit(call)
 
     @_in_connection_loop
-    async def complete(self, permit: Permit, payload: Body) -> Answer:
+    async def complete(self, permit: Permit, payload: Body) -> PermitOrOutcome:
         """Report, as the tool's runner, that the tool succeeded. Idempotent for the same permit."""
-        return await self._answer(permit, Outcome.SUCCESS, as_bytes(payload))
+        return await self._submit_result(permit, Outcome.SUCCESS, as_bytes(payload))
 
     @_in_connection_loop
-    async def fail(self, permit: Permit, payload: Body = None) -> Answer:
+    async def fail(self, permit: Permit, payload: Body = None) -> PermitOrOutcome:
         """Report that the tool failed, had no effect, and cannot have one later."""
-        return await self._answer(permit, Outcome.FAILURE, as_payload(payload))
+        return await self._submit_result(permit, Outcome.FAILURE, as_payload(payload))
 
     @_in_connection_loop
-    async def give_up(self, permit: Permit, payload: Body = None) -> Answer:
+    async def give_up(self, permit: Permit, payload: Body = None) -> PermitOrOutcome:
         """Report that the outcome is unknown, so the tool may have had an effect. This fences the epoch."""
-        return await self._answer(permit, Outcome.UNKNOWN, as_payload(payload), "given up")
+        return await self._submit_result(permit, Outcome.UNKNOWN, as_payload(payload), "given up")
 
     @_in_connection_loop
-    async def timeout(self, permit: Permit) -> Answer:
+    async def timeout(self, permit: Permit) -> PermitOrOutcome:
         """Request that the permit's epoch be fenced. With policy REPLAY, this may return the next epoch's Permit."""
-        return await self._ask(timeout_of(permit, self.name, self._connection.now_ms()))
+        return await self._submit(build_timeout_event(permit, self.name, self._connection.now_ms()))
 
     @_in_connection_loop
-    async def cancel(self, call_id: str) -> Answer:
+    async def cancel(self, call_id: str) -> PermitOrOutcome:
         """Cancel a call. If it is open, it is compensated. If it has not opened yet, its tool will never run.
 
         If the call was replayed, its live epoch is cancelled.
         """
         must_be(str, call_id=call_id)
-        answer = await self._end_epoch(call_id, 1, None)
-        while isinstance(answer, Permit):
-            answer = await self._end_epoch(call_id, answer.epoch, answer.incarnation)
-        return answer
+        state = await self._cancel_epoch(call_id, 1, None)
+        while isinstance(state, Permit):
+            state = await self._cancel_epoch(call_id, state.epoch, state.incarnation)
+        return state
 
-    async def _end_epoch(self, call_id: str, epoch: int, incarnation: int | None) -> Answer:
+    async def _cancel_epoch(self, call_id: str, epoch: int, incarnation: int | None) -> PermitOrOutcome:
         now_ms = self._connection.now_ms()
-        return await self._ask(Timeout(new_id(), call_id, epoch, incarnation, Cause.CANCELLED, self.name, now_ms))
+        return await self._submit(Timeout(new_id(), call_id, epoch, incarnation, Cause.CANCELLED, self.name, now_ms))
 
     @_in_connection_loop
-    async def resume(self, call_id: str) -> Answer:
+    async def resume(self, call_id: str) -> PermitOrOutcome:
         """Return a call's state by id, for example after a crash, without changing it or scanning the log."""
-        return await self._ask(self._question(call_id))
+        return await self._submit(self._build_state_query(call_id))
 
     @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
         """Wait for the call's outcome, wherever its tool runs. Request a fence at the permit's deadline."""
-        with self._history(permit.call_id) as history:
-            answer = await history.ask(self._question(permit.call_id), self._answer_timeout_ms)
-            if not isinstance(answer, Permit):
-                return answer
-            if answer.token != permit.token:  # a newer epoch is live, with a deadline of its own
-                permit = answer
-            return await self._call_run(history).to_the_end(permit)
+        with self._watch(permit.call_id) as history:
+            state = await history.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
+            if not isinstance(state, Permit):
+                return state
+            if state.token != permit.token:  # a newer epoch is live, with a deadline of its own
+                permit = state
+            return await self._create_driver(history).wait_for_outcome(permit)
 
     @_in_connection_loop
     async def settled(self, call_id: str, within_ms: int) -> CallOutcome | Permit:
@@ -269,19 +275,19 @@ class Planner:
         Returns the current state if `within_ms` elapses first.
         """
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + within_ms / 1000
-        with self._history(call_id) as history:
-            answer = await history.ask(self._question(call_id), self._answer_timeout_ms)
+        deadline_s = loop.time() + within_ms / 1000
+        with self._watch(call_id) as history:
+            state = await history.submit(self._build_state_query(call_id), self._decision_timeout_ms)
             try:
-                while _is_open(answer):
-                    committed = await next_until(history, until_s)
+                while _is_open(state):
+                    committed = await wait_for_decision(history, deadline_s)
                     if committed is None:
                         break
                     if committed.decision.status is not None:
-                        answer = await history.standing(committed)
+                        state = await history.resolve_state(committed)
             except ClusterError as error:
                 return Unknown(call_id, str(error))
-            return answer
+            return state
 
     # ---- complete calls ----------------------------------------------------------------------------------------------
 
@@ -302,12 +308,12 @@ class Planner:
 
         Requests a fence at the deadline. See `open` for the arguments.
         """
-        call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
-        with self._history(call.call_id) as history:
-            answer = await history.ask(call, self._answer_timeout_ms)
-            if not isinstance(answer, Permit):
-                return answer
-            return await self._call_run(history).to_the_end(answer)
+        call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
+        with self._watch(call.call_id) as history:
+            state = await history.submit(call, self._decision_timeout_ms)
+            if not isinstance(state, Permit):
+                return state
+            return await self._create_driver(history).wait_for_outcome(state)
 
     async def run(
         self,
@@ -334,66 +340,70 @@ class Planner:
         Raises UsageError if the function's return type cannot be serialized.
         """
         must_be_function(function)
-        name = tool or _name_of(function)
+        name = tool or _get_function_name(function)
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: give the name of the tool with tool=…")
-        must_be_functions({name: function})
-        call = self._tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
-        call.event_id = opening_id(self._answer_timeout_ms)
-        home = home_of(self._connection)
-        if home is None:
+        validate_tool_functions({name: function})
+        call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
+        call.event_id = new_opening_id(self._decision_timeout_ms)
+        owner_loop = get_owner_loop(self._connection)
+        if owner_loop is None:
             return await self._run(call, function, idempotent)
-        home.require_this_process()
-        here = asyncio.get_running_loop()
-        if here is not home.loop:
-            function = OfLoop(function, here)
-        return await home.do(self._run(call, function, idempotent))
+        owner_loop.require_same_process()
+        caller_loop = asyncio.get_running_loop()
+        if caller_loop is not owner_loop.loop:
+            function = LoopBoundFunction(function, caller_loop)
+        return await owner_loop.run(self._run(call, function, idempotent))
 
     async def _run(self, call: ToolCall, function: ToolFunction, idempotent: bool) -> CallOutcome:
         """Run the call in a shielded task, which outlives a cancelled caller."""
-        await require_right_to_write(self._connection, Result)
-        history = self._history(call.call_id)
-        task = asyncio.create_task(self._open_and_follow(self._call_run(history), call, function, idempotent))
+        await require_write_access(self._connection, Result)
+        history = self._watch(call.call_id)
+        task = asyncio.create_task(self._open_and_wait(self._create_driver(history), call, function, idempotent))
         try:
             return await asyncio.shield(task)
         finally:
             if task.done():
                 history.close()
             else:
-                self._tools.keep(task)
-                task.add_done_callback(_mark_error_as_seen)
+                self._tools.track(task)
+                task.add_done_callback(_retrieve_exception)
                 task.add_done_callback(lambda _: history.close())
 
-    async def _open_and_follow(
-        self, call_run: CallRun, call: ToolCall, function: ToolFunction, idempotent: bool
+    async def _open_and_wait(
+        self, driver: CallDriver, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
-        answer = await call_run.open(call, function, idempotent=idempotent)
-        if not isinstance(answer, Permit):
-            return answer
-        return await call_run.to_the_end(answer)
+        state = await driver.open(call, function, idempotent=idempotent)
+        if not isinstance(state, Permit):
+            return state
+        return await driver.wait_for_outcome(state)
 
-    def _history(self, call_id: str) -> CallHistory:
+    def _watch(self, call_id: str) -> CallHistory:
         """Subscribe to a call's decisions. The caller must close the returned history."""
         return CallHistory(self._connection, call_id)
 
-    def _call_run(self, history: CallHistory) -> CallRun:
-        return CallRun(self._connection, history, self.name, self._answer_timeout_ms, self._tools)
+    def _create_driver(self, history: CallHistory) -> CallDriver:
+        return CallDriver(self._connection, history, self.name, self._decision_timeout_ms, self._tools)
 
     # ---- building and submitting events ------------------------------------------------------------------------------
 
-    async def _ask(self, event: Event) -> Answer:
+    async def _submit(self, event: Event) -> PermitOrOutcome:
         """Append an event. Return the call's resulting state, or Unknown if no decision arrives in time."""
-        with self._history(event.call_id) as history:
-            return await history.ask(event, self._answer_timeout_ms)
+        with self._watch(event.call_id) as history:
+            return await history.submit(event, self._decision_timeout_ms)
 
-    def _question(self, call_id: str) -> Timeout:
+    def _build_state_query(self, call_id: str) -> Timeout:
         must_be(str, call_id=call_id)
-        return question(call_id, self.name, self._connection.now_ms())
+        return build_state_query(call_id, self.name, self._connection.now_ms())
 
-    async def _answer(self, permit: Permit, outcome: Outcome, payload: bytes | None, why: str = "") -> Answer:
-        return await self._ask(result_of(permit, outcome, payload, self.name, self._connection.now_ms(), why))
+    async def _submit_result(
+        self, permit: Permit, outcome: Outcome, payload: bytes | None, reason: str = ""
+    ) -> PermitOrOutcome:
+        return await self._submit(
+            build_result_event(permit, outcome, payload, self.name, self._connection.now_ms(), reason)
+        )
 
-    def _tool_call(
+    def _build_tool_call(
         self,
         tool: str,
         arguments: Body,
@@ -415,7 +425,7 @@ class Planner:
             must_be(Mapping, labels=labels)
             for name, value in labels.items():
                 must_be_text(**{"a label's name": name, "a label's value": value})
-        _refuse_out_of_range(tool, timeout_ms, runner, idempotency_key, terms)
+        _validate_call_options(tool, timeout_ms, runner, idempotency_key, terms)
         return ToolCall(
             event_id=new_id(),
             call_id=call_id,
@@ -433,19 +443,19 @@ class Planner:
         )
 
 
-def _name_of(function: ToolFunction) -> str:
+def _get_function_name(function: ToolFunction) -> str:
     if isinstance(function, partial):
         function = function.func
     return getattr(function, "__name__", "")
 
 
-def _mark_error_as_seen(ended: "asyncio.Task[Any]") -> None:
+def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
     """Prevent asyncio's "exception was never retrieved" message for a task whose caller was cancelled."""
-    if not ended.cancelled():
-        ended.exception()
+    if not task.cancelled():
+        task.exception()
 
 
-def _refuse_out_of_range(tool: str, timeout_ms: int, runner: str, idempotency_key: str, terms: Terms) -> None:
+def _validate_call_options(tool: str, timeout_ms: int, runner: str, idempotency_key: str, terms: Terms) -> None:
     """Raise UsageError for values that the processor would reject as MALFORMED (protocol, *Admission*)."""
     if not tool or not runner:
         raise UsageError("tool and runner must not be empty")
@@ -460,8 +470,8 @@ def _refuse_out_of_range(tool: str, timeout_ms: int, runner: str, idempotency_ke
         raise UsageError("policy REPLAY needs an idempotency_key")
 
 
-def _is_open(answer: Answer) -> bool:
+def _is_open(state: PermitOrOutcome) -> bool:
     """Whether the call can still change without a new request."""
-    if isinstance(answer, Committed | Failed | Compensated):
-        return answer.unsettled
-    return isinstance(answer, Permit | Compensating)
+    if isinstance(state, Committed | Failed | Compensated):
+        return state.unsettled
+    return isinstance(state, Permit | Compensating)

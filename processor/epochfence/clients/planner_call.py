@@ -12,23 +12,29 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from epochfence.clients.call_state import ABANDONED, CallHistory, DecisionFacts, asking_id, holder
+from epochfence.clients.call_state import (
+    ABANDONED_START_RIGHTS,
+    CallHistory,
+    DecisionMetadata,
+    holder,
+    new_start_claim_id,
+)
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import MissingCompensators
+from epochfence.clients.compensator import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.function_runner import (
     NO_THREAD_IN_TIME,
     FunctionOutcome,
-    OfLoop,
+    LoopBoundFunction,
     ToolFunction,
     ToolRun,
-    freeing_slot,
     needs_thread,
-    records_messages,
     run_tool,
+    should_record_messages,
+    with_early_slot_release,
 )
-from epochfence.clients.outcomes import Answer, CallOutcome, Permit, Unknown
-from epochfence.clients.round_trip import end_tasks, new_id, question
+from epochfence.clients.outcomes import CallOutcome, Permit, PermitOrOutcome, Unknown
+from epochfence.clients.round_trip import build_state_query, cancel_and_wait, new_id
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -45,17 +51,17 @@ from epochfence.system.threads import DEPTH
 log = Log()
 
 
-def timeout_of(permit: Permit, source: str, now_ms: int) -> Timeout:
+def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
     """Build the event that asks the processor to fence the permit's epoch."""
     return Timeout(new_id(), permit.call_id, permit.epoch, permit.incarnation, Cause.DEADLINE, source, now_ms)
 
 
-def result_of(
-    permit: Permit, outcome: Outcome, payload: bytes | None, source: str, now_ms: int, why: str = ""
+def build_result_event(
+    permit: Permit, outcome: Outcome, payload: bytes | None, source: str, now_ms: int, reason: str = ""
 ) -> Result:
     """Build the event that reports a tool's outcome. `reason` explains an unknown outcome."""
     return Result(
-        new_id(why),
+        new_id(reason),
         permit.call_id,
         permit.epoch,
         permit.incarnation,
@@ -67,16 +73,16 @@ def result_of(
     )
 
 
-async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
+async def wait_for_decision(watch: Watch, deadline_s: float) -> CommittedDecision | None:
     """Return the next decision, or None at `deadline_s` on the event loop's clock."""
     try:
-        async with timeout_at(until_s):
+        async with timeout_at(deadline_s):
             return await watch.next()
     except TimeoutError:
         return None
 
 
-def next_now(watch: Watch) -> CommittedDecision | None:
+def poll_decision(watch: Watch) -> CommittedDecision | None:
     """Return the next decision if it has already arrived, otherwise None.
 
     Steps the `next()` coroutine manually: it completes without suspending if a decision is ready.
@@ -84,40 +90,40 @@ def next_now(watch: Watch) -> CommittedDecision | None:
     # An optional shortcut, which user-defined watches may not provide.
     if getattr(watch, "would_wait", False):
         return None
-    waiting = watch.next()
+    coroutine = watch.next()
     try:
-        waiting.send(None)
-    except StopIteration as returned:
-        return returned.value  # type: ignore[no-any-return]
-    waiting.close()
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    coroutine.close()
     return None
 
 
-def may_have_unused_right(opening: DecisionFacts) -> bool:
+def may_have_unused_start_right(opening: DecisionMetadata) -> bool:
     """Whether the planner that opened a call may never have started its tool.
 
     True if the decision came too late for the sender, or if the sender was in this process and stopped waiting.
     """
     holder_id = holder([opening])
-    return holder_id is None or ABANDONED.has(holder_id)
+    return holder_id is None or ABANDONED_START_RIGHTS.contains(holder_id)
 
 
-async def take_unused_right(connection: Connection, call_id: str, source: str, within_ms: int) -> Permit | None:
+async def claim_unused_start_right(connection: Connection, call_id: str, source: str, timeout_ms: int) -> Permit | None:
     """Try to claim the right to start an open call's tool, and return the permit on success.
 
     Returns None if the call is past its first epoch, another planner has the right, or `timeout_ms` elapses.
     """
-    asked = question(call_id, source, connection.now_ms(), asking_id())
+    query = build_state_query(call_id, source, connection.now_ms(), new_start_claim_id())
     with CallHistory(connection, call_id) as history:
-        answer = await history.ask(asked, within_ms)
-        if not isinstance(answer, Permit) or answer.epoch != 1:
+        state = await history.submit(query, timeout_ms)
+        if not isinstance(state, Permit) or state.epoch != 1:
             return None
-        facts = await history.from_first_decision()
-    holder_id = holder(facts) if facts else None
+        decisions = await history.fetch_decision_metadata()
+    holder_id = holder(decisions) if decisions else None
     if holder_id is None:
         return None
-    if holder_id == asked.event_id or ABANDONED.take(holder_id):
-        return answer
+    if holder_id == query.event_id or ABANDONED_START_RIGHTS.claim(holder_id):
+        return state
     return None
 
 
@@ -127,49 +133,49 @@ class RunningTools:
     def __init__(self, connection: Connection, source: str, compensated_elsewhere: bool) -> None:
         self._connection = connection
         self._source = source
-        self._missing = MissingCompensators(connection, compensated_elsewhere)
+        self._compensator_check = MissingCompensatorCheck(connection, compensated_elsewhere)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._slots = Bulkhead()
 
     def start(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         """Run the tool and report its result, in a background task."""
-        self._missing.look_for(run.tool)
-        self.keep(asyncio.get_running_loop().create_task(self._run(function, run, permit)))
+        self._compensator_check.warn_if_missing(run.tool)
+        self.track(asyncio.get_running_loop().create_task(self._run(function, run, permit)))
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """The tasks that `close` waits for."""
         return list(self._tasks)
 
-    def keep(self, task: "asyncio.Task[Any]") -> None:
+    def track(self, task: "asyncio.Task[Any]") -> None:
         """Hold a reference to the task until it finishes, and make `close` wait for it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Start a task that `close` waits for. Its exception is visible only to those who await it."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._forget_spawned)
+        task.add_done_callback(self._on_spawned_done)
         inherit_abandonment(task)
         return task
 
-    def _forget_spawned(self, task: "asyncio.Task[Any]") -> None:
+    def _on_spawned_done(self, task: "asyncio.Task[Any]") -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # otherwise asyncio logs the error of a task that nobody has awaited
 
     async def _run(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         try:
-            await self._run_and_answer(function, run, permit)
+            await self._run_and_report(function, run, permit)
         except EpochfenceError as error:
             # No caller gets this error. The call is fenced at its deadline, or by the watchdog.
             log.error("a tool's answer did not reach the log", call_id=run.call_id, why=str(error))
 
-    async def _run_and_answer(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
+    async def _run_and_report(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         """Run the tool and send its result, retrying until it is acknowledged."""
         try:
-            outcome, payload, why = await self._run_in_slot(function, run)
+            outcome, payload, reason = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
             # The planner is closing. Still report UNKNOWN: it is the only sign that the tool may have had an effect.
             log.warning(
@@ -177,40 +183,40 @@ class RunningTools:
             )
             outcome = Outcome.UNKNOWN
             payload = None
-            why = "stopped: its planner was closed"
-        answer = result_of(permit, outcome, payload, self._source, self._connection.now_ms(), why)
+            reason = "stopped: its planner was closed"
+        result = build_result_event(permit, outcome, payload, self._source, self._connection.now_ms(), reason)
         try:
-            await retry(lambda: self._connection.append(answer))
+            await retry(lambda: self._connection.append(result))
         except TooLargeError as error:
             log.warning("an answer could not be sent, so the outcome is unknown", call_id=run.call_id, why=str(error))
-            await self.answer_too_large(permit)
+            await self.report_oversized(permit)
 
     async def _run_in_slot(self, function: ToolFunction, run: ToolRun) -> FunctionOutcome:
-        messages = records_messages(self._connection)
-        if not needs_thread(function.function if isinstance(function, OfLoop) else function):
-            return await run_tool(function, run, messages=messages)
+        include_messages = should_record_messages(self._connection)
+        if not needs_thread(function.function if isinstance(function, LoopBoundFunction) else function):
+            return await run_tool(function, run, include_messages=include_messages)
         with self._slots.request(run.tool, DEPTH.get()) as slot:
             if not slot.is_held and not await self._wait_for_slot(slot, run):
                 return FunctionOutcome(Outcome.FAILURE, NO_THREAD_IN_TIME.encode())
-            return await run_tool(freeing_slot(function, slot), run, messages=messages)
+            return await run_tool(with_early_slot_release(function, slot), run, include_messages=include_messages)
 
     async def _wait_for_slot(self, slot: Slot, run: ToolRun) -> bool:
         """Wait for a thread slot. Return True if it was granted in time and the call was not fenced meanwhile."""
         loop = asyncio.get_running_loop()
         if not await slot.wait(run.deadline_s - loop.time()):
             return False
-        asked = question(run.call_id, self._source, self._connection.now_ms())
-        left_ms = max(round((run.deadline_s - loop.time()) * 1000), 1)
+        query = build_state_query(run.call_id, self._source, self._connection.now_ms())
+        remaining_ms = max(round((run.deadline_s - loop.time()) * 1000), 1)
         try:
             with CallHistory(self._connection, run.call_id, with_reason=False) as history:
-                state = await history.ask(asked, left_ms)
+                state = await history.submit(query, remaining_ms)
         except EpochfenceError:
             return False
         return isinstance(state, Permit) and state.token == run.token and loop.time() < run.deadline_s
 
-    async def answer_too_large(self, permit: Permit) -> None:
+    async def report_oversized(self, permit: Permit) -> None:
         """Report UNKNOWN instead of an oversized result. The planner cannot receive it, so the call is undone."""
-        unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
+        unknown = build_result_event(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
         await retry(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:
@@ -220,14 +226,14 @@ class RunningTools:
         """
         loop = asyncio.get_running_loop()
         caller = asyncio.current_task()
-        until_s = loop.time() + grace_ms / 1000
+        deadline_s = loop.time() + grace_ms / 1000
         # Loop, because a call that is still opening may add a task.
-        while (others := self._tasks - {caller}) and loop.time() < until_s:
-            await asyncio.wait(others, timeout=until_s - loop.time())
-        await end_tasks(self._tasks - {caller})
+        while (others := self._tasks - {caller}) and loop.time() < deadline_s:
+            await asyncio.wait(others, timeout=deadline_s - loop.time())
+        await cancel_and_wait(self._tasks - {caller})
 
 
-class CallRun:
+class CallDriver:
     """Drives one call to its outcome. `history` must be watching before the call is opened."""
 
     def __init__(
@@ -236,76 +242,76 @@ class CallRun:
         self._connection = connection
         self._history = history
         self._source = source
-        self._answer_timeout_ms = answer_timeout_ms
+        self._decision_timeout_ms = answer_timeout_ms
         self._tools = tools
-        self._to_run: tuple[ToolFunction, ToolCall] | None = None
+        self._local_tool: tuple[ToolFunction, ToolCall] | None = None
         """The function and the call, if this planner runs the tool."""
         self._own_ids: set[str] = set()
         """The event_ids of the timeouts sent, and the execution_ids of the tools started, by this driver."""
 
     # ---- starting the tool -------------------------------------------------------------------------------------------
 
-    async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> Answer:
+    async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> PermitOrOutcome:
         """Open the call and return its state. Start the tool if this planner has the right, or if `idempotent`.
 
         If `function` is None, only `has_started` is set, and the caller must then start the tool immediately.
         """
-        self._to_run = None if function is None else (function, call)
+        self._local_tool = None if function is None else (function, call)
         own_event_ids = {call.event_id}
-        answer = None
+        state = None
         try:
-            answer = await self._history.ask(call, self._answer_timeout_ms)
-            while isinstance(answer, Permit):
+            state = await self._history.submit(call, self._decision_timeout_ms)
+            while isinstance(state, Permit):
                 holder_id: str | None = call.event_id
                 if not idempotent:
-                    holder_id = await self._right_holder(answer)
-                if isinstance(function, OfLoop) and function.is_gone:
-                    answer = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
-                    return answer
+                    holder_id = await self._find_start_right_holder(state)
+                if isinstance(function, LoopBoundFunction) and function.is_loop_closed:
+                    state = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
+                    return state
                 if holder_id is not None:
-                    is_ours = holder_id in own_event_ids or ABANDONED.take(holder_id)
-                    if is_ours:
-                        return await self._start_unless_fenced(answer)
-                    return answer
+                    has_start_right = holder_id in own_event_ids or ABANDONED_START_RIGHTS.claim(holder_id)
+                    if has_start_right:
+                        return await self._start_unless_fenced(state)
+                    return state
                 # No event holds the right yet. Claim it, then check which claim was first.
-                asked = question(call.call_id, self._source, self._connection.now_ms(), asking_id())
-                own_event_ids.add(asked.event_id)
-                answer = await self._history.ask(asked, self._answer_timeout_ms)
-            return answer
+                query = build_state_query(call.call_id, self._source, self._connection.now_ms(), new_start_claim_id())
+                own_event_ids.add(query.event_id)
+                state = await self._history.submit(query, self._decision_timeout_ms)
+            return state
         finally:
-            if answer is None or isinstance(answer, Unknown):
+            if state is None or isinstance(state, Unknown):
                 # One of our events may hold the right, or get it later. Let the next caller use it.
-                ABANDONED.leave(own_event_ids)
+                ABANDONED_START_RIGHTS.add(own_event_ids)
 
-    async def _right_holder(self, permit: Permit) -> str | None:
+    async def _find_start_right_holder(self, permit: Permit) -> str | None:
         """Return the event_id that holds the right to start, or None if it is unclaimed.
 
         If this planner is not eligible to start the call, returns a sentinel that matches no event_id.
         """
-        decisions = await self._history.from_first_decision()
-        first_dispatch = decisions[0].released if decisions else None
+        decisions = await self._history.fetch_decision_metadata()
+        first_dispatch = decisions[0].dispatch if decisions else None
         if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
             return "another's"
         return holder(decisions)
 
-    async def _start_unless_fenced(self, permit: Permit) -> Answer:
+    async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
         """Start the tool, unless an already received decision has invalidated the permit."""
-        while (committed := next_now(self._history)) is not None:
-            if _ends_permit(committed.decision, permit):
-                return await self._history.standing(committed)
+        while (committed := poll_decision(self._history)) is not None:
+            if _invalidates_permit(committed.decision, permit):
+                return await self._history.resolve_state(committed)
         self._start(permit, attempt=1)
         return permit
 
     def start(self, call: ToolCall, function: ToolFunction, permit: Permit, attempt: int) -> None:
         """Start the tool of an open call. The caller must already hold the right to start."""
-        self._to_run = function, call
+        self._local_tool = function, call
         self._start(permit, attempt)
 
     def _start(self, permit: Permit, attempt: int) -> None:
         self._own_ids.add(permit.execution_id)
-        if self._to_run is None:
+        if self._local_tool is None:
             return
-        function, call = self._to_run
+        function, call = self._local_tool
         run = ToolRun(
             permit.call_id,
             call.tool,
@@ -325,68 +331,68 @@ class CallRun:
         """Whether `open` has started the tool."""
         return bool(self._own_ids)
 
-    async def to_the_end(self, permit: Permit, deadline_s: Callable[[], float] | None = None) -> CallOutcome:
+    async def wait_for_outcome(self, permit: Permit, get_deadline_s: Callable[[], float] | None = None) -> CallOutcome:
         """Wait until the call is no longer in flight. `get_deadline_s` supplies an extendable deadline.
 
         At the deadline, request a fence and keep waiting for its decision. With policy REPLAY, that decision may
         dispatch the call again in a new epoch. Only the planner whose event caused the new epoch reruns the tool.
         """
-        until_s = permit.deadline_s if deadline_s is None else deadline_s()
-        is_fence_asked = False
-        patience_s = self._answer_timeout_ms / 1000
+        wait_until_s = permit.deadline_s if get_deadline_s is None else get_deadline_s()
+        is_fence_requested = False
+        decision_timeout_s = self._decision_timeout_ms / 1000
         try:
             while True:
-                committed = await next_until(self._history, until_s)
-                if committed is None and is_fence_asked:
-                    return Unknown(permit.call_id, f"no decision within {patience_s:.0f} s after the deadline")
-                if committed is None and deadline_s is not None and deadline_s() > until_s:
-                    until_s = deadline_s()
+                committed = await wait_for_decision(self._history, wait_until_s)
+                if committed is None and is_fence_requested:
+                    return Unknown(permit.call_id, f"no decision within {decision_timeout_s:.0f} s after the deadline")
+                if committed is None and get_deadline_s is not None and get_deadline_s() > wait_until_s:
+                    wait_until_s = get_deadline_s()
                 elif committed is None:
-                    await self._ask_for_fence(permit)
-                    until_s = asyncio.get_running_loop().time() + patience_s
-                    is_fence_asked = True
-                elif _ends_permit(committed.decision, permit):
-                    answer = await self._history.standing(committed)
-                    if not isinstance(answer, Permit):
-                        return answer
-                    permit = answer
-                    until_s = answer.deadline_s
-                    is_fence_asked = False
-                    self._run_replay(committed.decision, permit)
-                elif self._is_too_large(committed.decision, permit):
-                    await _within(patience_s, self._tools.answer_too_large(permit))
+                    await self._request_fence(permit)
+                    wait_until_s = asyncio.get_running_loop().time() + decision_timeout_s
+                    is_fence_requested = True
+                elif _invalidates_permit(committed.decision, permit):
+                    state = await self._history.resolve_state(committed)
+                    if not isinstance(state, Permit):
+                        return state
+                    permit = state
+                    wait_until_s = state.deadline_s
+                    is_fence_requested = False
+                    self._replay_if_initiator(committed.decision, permit)
+                elif self._is_own_result_oversized(committed.decision, permit):
+                    await _await_append(decision_timeout_s, self._tools.report_oversized(permit))
         except ClusterError as error:
             return Unknown(permit.call_id, str(error))
 
-    def _is_too_large(self, decision: Decision, permit: Permit) -> bool:
+    def _is_own_result_oversized(self, decision: Decision, permit: Permit) -> bool:
         """Only the result under this permit counts, not a late one from an older epoch."""
-        ours = decision.execution_id == permit.execution_id and decision.execution_id in self._own_ids
-        return ours and decision.reason is Reason.OVERSIZED
+        is_own_result = decision.execution_id == permit.execution_id and decision.execution_id in self._own_ids
+        return is_own_result and decision.reason is Reason.OVERSIZED
 
-    async def _ask_for_fence(self, permit: Permit) -> None:
+    async def _request_fence(self, permit: Permit) -> None:
         """Send the Timeout of the permit's epoch. Raises ClusterError if the log does not acknowledge it in time."""
-        event = timeout_of(permit, self._source, self._connection.now_ms())
+        event = build_timeout_event(permit, self._source, self._connection.now_ms())
         self._own_ids.add(event.event_id)
-        await _within(self._answer_timeout_ms / 1000, self._connection.append(event))
+        await _await_append(self._decision_timeout_ms / 1000, self._connection.append(event))
 
-    def _run_replay(self, decision: Decision, permit: Permit) -> None:
+    def _replay_if_initiator(self, decision: Decision, permit: Permit) -> None:
         """Rerun the tool if this planner's own event caused a new CALL dispatch."""
         dispatch = decision.dispatch
-        raised_by_us = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
-        if self._to_run is not None and dispatch is not None and dispatch.action is Action.CALL and raised_by_us:
+        is_initiator = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
+        if self._local_tool is not None and dispatch is not None and dispatch.action is Action.CALL and is_initiator:
             self._start(permit, dispatch.attempt)
 
 
-def _ends_permit(decision: Decision, permit: Permit) -> bool:
+def _invalidates_permit(decision: Decision, permit: Permit) -> bool:
     if decision.status is None:
         return False
-    under_permit = (decision.incarnation, decision.live_epoch) == permit.token
-    return decision.status is not Status.INFLIGHT or not under_permit
+    has_same_token = (decision.incarnation, decision.live_epoch) == permit.token
+    return decision.status is not Status.INFLIGHT or not has_same_token
 
 
-async def _within(timeout_s: float, action: Coroutine[Any, Any, object]) -> None:
+async def _await_append(timeout_s: float, append: Coroutine[Any, Any, object]) -> None:
     try:
         async with timeout(timeout_s):
-            await action
+            await append
     except TimeoutError:
         raise ClusterError(f"an event was not acknowledged within {timeout_s:.0f} s") from None

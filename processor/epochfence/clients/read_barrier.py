@@ -17,55 +17,57 @@ from epochfence.clients.connections.log_reader import Batch
 class ReadBarrier:
     """The barrier for one reader, which reports its progress through `advance`."""
 
-    def __init__(self, ask_for_ends: Callable[[], Awaitable[Mapping[int, int]]]) -> None:
-        self._ask_for_ends = ask_for_ends
-        self._request_ended: asyncio.Event | None = None
+    def __init__(self, fetch_end_offsets: Callable[[], Awaitable[Mapping[int, int]]]) -> None:
+        self._fetch_end_offsets = fetch_end_offsets
+        self._request_done: asyncio.Event | None = None
         """Set when the in-flight request ends. Waking all callers together keeps their next events in one batch."""
-        self._requests = 0
-        self._answered_request = 0
-        self._ends: Mapping[int, int] = {}
-        self._read_to: dict[int, int] = {}
+        self._request_count = 0
+        self._last_successful_request = 0
+        self._end_offsets: Mapping[int, int] = {}
+        self._read_offsets: dict[int, int] = {}
         self._has_caught_up = False
         self._is_closed = False
-        self._moved = asyncio.Event()
+        self._progressed = asyncio.Event()
 
     def advance(self, batch: Batch) -> None:
         """Record that the reader has applied this batch."""
-        for number, offset in batch.read_to.items():
-            self._read_to[number] = max(offset, self._read_to.get(number, 0))
+        for partition, offset in batch.read_to.items():
+            self._read_offsets[partition] = max(offset, self._read_offsets.get(partition, 0))
         self._has_caught_up |= batch.caught_up
-        self._moved.set()
+        self._progressed.set()
 
     def close(self) -> None:
         """Record that the reader has stopped, and wake the waiting callers."""
         self._is_closed = True
-        self._moved.set()
+        self._progressed.set()
 
     async def wait(self) -> None:
         """Wait for the reader. Raises ClusterError if the log is unavailable, or ConnectionClosedError."""
-        earlier_requests = self._requests
-        while self._answered_request <= earlier_requests:
-            if self._request_ended is None:
-                await self._ask()
+        earlier_requests = self._request_count
+        while self._last_successful_request <= earlier_requests:
+            if self._request_done is None:
+                await self._refresh_end_offsets()
             else:
-                await self._request_ended.wait()
-        ends = self._ends
-        while not self._has_reached(ends):
+                await self._request_done.wait()
+        end_offsets = self._end_offsets
+        while not self._has_reached(end_offsets):
             if self._is_closed:
                 raise ConnectionClosedError
-            self._moved.clear()
-            await self._moved.wait()
+            self._progressed.clear()
+            await self._progressed.wait()
 
-    async def _ask(self) -> None:
+    async def _refresh_end_offsets(self) -> None:
         """Send a request. If it fails or is cancelled, the next caller sends its own."""
-        self._requests += 1
-        self._request_ended = asyncio.Event()
+        self._request_count += 1
+        self._request_done = asyncio.Event()
         try:
-            self._ends = await self._ask_for_ends()
-            self._answered_request = self._requests
+            self._end_offsets = await self._fetch_end_offsets()
+            self._last_successful_request = self._request_count
         finally:
-            self._request_ended.set()
-            self._request_ended = None
+            self._request_done.set()
+            self._request_done = None
 
-    def _has_reached(self, ends: Mapping[int, int]) -> bool:
-        return self._has_caught_up and all(self._read_to.get(number, 0) >= end for number, end in ends.items())
+    def _has_reached(self, end_offsets: Mapping[int, int]) -> bool:
+        return self._has_caught_up and all(
+            self._read_offsets.get(partition, 0) >= end for partition, end in end_offsets.items()
+        )

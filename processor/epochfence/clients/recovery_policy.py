@@ -22,18 +22,18 @@ class RecoveryPolicy:
         """Return the name prefix of the relevant tools. Decisions about other tools may be skipped."""
         return ""
 
-    def take(self, committed: CommittedDecision) -> None:
+    def apply(self, committed: CommittedDecision) -> None:
         """Called for every decision, in order within each partition."""
 
     def on_caught_up(self) -> None:
         """Called after each batch of decisions, once the reader has caught up."""
 
-    def on_start(self, without_function: list[OpenDispatch]) -> None:
+    def on_start(self, unhandled: list[OpenDispatch]) -> None:
         """Called before the first undo, with the pending undos for which the compensator has no function."""
 
-    def backoff_ms(self, opened: OpenDispatch, head_start_ms: int, usual_ms: int) -> int:
+    def backoff_ms(self, open_dispatch: OpenDispatch, head_start_ms: int, default_backoff_ms: int) -> int:
         """Return the delay before an attempt. `head_start_ms` lets the process that made the call go first."""
-        return min(head_start_ms + usual_ms, opened.timeout_ms)
+        return min(head_start_ms + default_backoff_ms, open_dispatch.timeout_ms)
 
     def also_alerts_for(self, tool: str) -> bool:
         """Whether to send the alerts of a tool for which the compensator has no function."""
@@ -44,7 +44,7 @@ class RecoveryPolicy:
         await send()
         return True
 
-    def held(self, positions: Mapping[int, int]) -> Mapping[int, int]:
+    def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
         """Return the read positions to save, rewound to any decision that a restart must read again."""
         return positions
 
@@ -54,7 +54,7 @@ class RecoveryPolicy:
     def on_stopping(self) -> None:
         """Called once the compensator has chosen which undos to finish before shutdown."""
 
-    def leaves_to_others(self, call_id: str) -> bool:
+    def can_leave_pending(self, call_id: str) -> bool:
         """Whether the compensator may shut down without undoing this call."""
         return False
 

@@ -14,51 +14,51 @@ from typing import Any
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 
-_DEEPEST = 3
+_MAX_DEPTH = 3
 """How deep to search lists, dicts and dataclasses for coroutines and generators."""
 
 
-async def run_to_end(returned: Any) -> Any:
+async def await_fully(result: Any) -> Any:
     """Await until the result is not awaitable, or resolves to itself, as some ORM records do."""
-    while inspect.isawaitable(returned):
-        work = returned
-        returned = await work
-        if returned is work:
+    while inspect.isawaitable(result):
+        awaitable = result
+        result = await awaitable
+        if result is awaitable:
             break
-    return returned
+    return result
 
 
-def require_has_run(function: Callable[..., Any], returned: object) -> None:
+def require_has_run(function: Callable[..., Any], result: object) -> None:
     """Raise NoBodyError if the function is a generator, or its result contains an unstarted coroutine."""
-    for part in _lazy_parts(returned, _DEEPEST):
-        if _is_own_generator(function, part):
-            raise NoBodyError(returned, "the tool's body has not run. It must return its answer, not yield it")
-        if inspect.iscoroutine(part) and inspect.getcoroutinestate(part) == inspect.CORO_CREATED:
-            raise NoBodyError(returned, "a coroutine in it has not run. Await it in the tool")
+    for lazy_value in _find_lazy_values(result, _MAX_DEPTH):
+        if _is_own_generator(function, lazy_value):
+            raise NoBodyError(result, "the tool's body has not run. It must return its answer, not yield it")
+        if inspect.iscoroutine(lazy_value) and inspect.getcoroutinestate(lazy_value) == inspect.CORO_CREATED:
+            raise NoBodyError(result, "a coroutine in it has not run. Await it in the tool")
 
 
-def truth_of(answer: object) -> bool:
+def to_sync_bool(result: object) -> bool:
     """Convert a predicate's result to bool. Raises UsageError for an awaitable, which would always be truthy."""
-    if inspect.isawaitable(answer):
+    if inspect.isawaitable(result):
         raise UsageError("a predicate has returned an awaitable: make it a plain function")
-    return bool(answer)
+    return bool(result)
 
 
-def _is_own_generator(function: Callable[..., Any], returned: object) -> bool:
-    if inspect.isgenerator(returned):
+def _is_own_generator(function: Callable[..., Any], result: object) -> bool:
+    if inspect.isgenerator(result):
         return inspect.isgeneratorfunction(inspect.unwrap(function))
-    return inspect.isasyncgen(returned) and inspect.isasyncgenfunction(inspect.unwrap(function))
+    return inspect.isasyncgen(result) and inspect.isasyncgenfunction(inspect.unwrap(function))
 
 
-def _lazy_parts(value: Any, levels: int) -> Iterator[object]:
+def _find_lazy_values(value: Any, depth: int) -> Iterator[object]:
     if isinstance(value, CoroutineType | GeneratorType | AsyncGeneratorType):
         yield value
-    elif levels:
-        for item in _items_of(value):
-            yield from _lazy_parts(item, levels - 1)
+    elif depth:
+        for item in _get_children(value):
+            yield from _find_lazy_values(item, depth - 1)
 
 
-def _items_of(value: Any) -> Iterable[object]:
+def _get_children(value: Any) -> Iterable[object]:
     if isinstance(value, dict):
         return value.values()
     if isinstance(value, list | tuple):

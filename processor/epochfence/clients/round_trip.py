@@ -11,7 +11,7 @@ from typing import Any
 
 from epochfence.clients import cluster_retries
 from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.outcomes import Answer
+from epochfence.clients.outcomes import PermitOrOutcome
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import remarks
@@ -22,7 +22,7 @@ from epochfence.protocol.vocabulary import Reason
 from epochfence.system.abandoned_tasks import abandon, is_abandoned
 from epochfence.system.asyncio_compat import timeout
 
-_LAST_ANSWER_S = 10.0
+_CANCEL_INTERVAL_S = 10.0
 
 
 class UnansweredError(ClusterError):
@@ -43,7 +43,7 @@ class CallConflictError(UsageError):
     `standing` is the state of the existing call (`epochfence.clients.outcomes`).
     """
 
-    def __init__(self, message: str, standing: "Answer | None" = None) -> None:
+    def __init__(self, message: str, standing: "PermitOrOutcome | None" = None) -> None:
         super().__init__(message)
         self.standing = standing
 
@@ -52,7 +52,7 @@ class NoSuchCallError(EpochfenceError):
     """There is no call with this id. It was never opened, or it has expired."""
 
 
-def new_id(why: str = "") -> str:
+def new_id(reason: str = "") -> str:
     """Return a random event_id or execution_id, prefixed with `reason` if there is one.
 
     Decisions echo the id, which is how readers learn the reason. Its first line is a reason code, and the rest is
@@ -60,19 +60,19 @@ def new_id(why: str = "") -> str:
     """
     # Five times faster than uuid.uuid4, and each call needs four ids.
     random_part = os.urandom(16).hex()
-    if not why:
+    if not reason:
         return random_part
-    reason, _, detail = why.partition("\n")
-    return remarks.event_id(reason, random_part, detail)
+    reason_code, _, detail = reason.partition("\n")
+    return remarks.event_id(reason_code, random_part, detail)
 
 
-async def ask(
+async def submit_event(
     connection: Connection,
     watch: Watch,
     event: Event,
     timeout_ms: int,
     *,
-    skipped: Callable[[CommittedDecision], object] | None = None,
+    on_skipped: Callable[[CommittedDecision], object] | None = None,
 ) -> CommittedDecision:
     """Append an event and return its decision. Other decisions that arrive first are passed to `on_skipped`.
 
@@ -83,10 +83,10 @@ async def ask(
             await connection.append(event)
             while True:
                 committed = await watch.next()
-                if answers(committed.decision, event):
+                if is_decision_for(committed.decision, event):
                     return committed
-                if skipped is not None:
-                    skipped(committed)
+                if on_skipped is not None:
+                    on_skipped(committed)
     except TimeoutError:
         raise UnansweredError(
             f"no decision about call {event.call_id!r} within {timeout_ms:,} ms. Is a processor running? `epochfence "
@@ -96,17 +96,17 @@ async def ask(
         raise UnansweredError(str(error)) from None
 
 
-def answers(decision: Decision, event: Event) -> bool:
+def is_decision_for(decision: Decision, event: Event) -> bool:
     """Match by event_id, which is unique among the events of a call."""
     return decision.input.event_id == event.event_id
 
 
-def question(call_id: str, source: str, now_ms: int, event_id: str = "") -> Timeout:
+def build_state_query(call_id: str, source: str, now_ms: int, event_id: str = "") -> Timeout:
     """Build a no-op Timeout event, whose decision reports the call's state."""
     return question_event(event_id or new_id(), call_id, f"{source} asks where the call stands", now_ms)
 
 
-async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
+async def cancel_and_wait(tasks: Iterable["asyncio.Task[Any]"]) -> None:
     """Cancel the tasks and wait for them to finish.
 
     A task that runs a function in a thread survives cancellation until the function returns. Cancellation is repeated
@@ -120,10 +120,10 @@ async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
     while pending:
         for task in pending:
             task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=_LAST_ANSWER_S)
+        _, pending = await asyncio.wait(pending, timeout=_CANCEL_INTERVAL_S)
 
 
 # ---- legacy aliases --------------------------------------------------------------------------------------------------
 
 again_and_again = cluster_retries.retry
-pauses_s = cluster_retries.pauses_s
+pauses_s = cluster_retries.retry_delays_s

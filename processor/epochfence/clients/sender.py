@@ -33,7 +33,7 @@ from epochfence.wire.jsonl import read_event
 if TYPE_CHECKING:
     from epochfence.clients.connections.file_sender import FileSender
 
-_FULL_POLL_S = 0.1
+_BACKPRESSURE_POLL_S = 0.1
 _FLUSH_STEP_S = 0.2
 _WAITING_MAX = 10_000
 _WAITING_MAX_BYTES = 32 << 20
@@ -49,7 +49,7 @@ class _NumberedRecord(NamedTuple):
 
 
 @dataclass(slots=True)
-class _CallOnItsWay:
+class _CallOutbox:
     """One call's unacknowledged events: `in_flight` were produced to `topic`, and `waiting` are queued behind them."""
 
     topic: str
@@ -79,8 +79,8 @@ class Sender:
         self,
         settings: Settings,
         bootstrap: str,
-        acknowledged: Callable[[Acknowledged], None],
-        failed: Callable[[int, EpochfenceError], None],
+        on_ack: Callable[[Acknowledged], None],
+        on_failure: Callable[[int, EpochfenceError], None],
     ) -> None:
         self._topics = InputTopics(settings, bootstrap)
         config = sender_config(settings, bootstrap)
@@ -88,20 +88,20 @@ class Sender:
         # event. With this cap, a batch that exceeds the limit contains only that event.
         config["batch.size"] = min(int(config.get("batch.size", _BATCH_BYTES)), self._topics.smallest_max_bytes)
         self._producer = EventProducer(config)
-        self._acknowledged = acknowledged
-        self._failed = failed
-        self._calls: dict[bytes, _CallOnItsWay] = {}
+        self._on_ack = on_ack
+        self._on_failure = on_failure
+        self._outboxes: dict[bytes, _CallOutbox] = {}
         self._ready: dict[bytes, None] = {}
         """Keys of calls that may send their next events, in order."""
-        self._waiting = 0
+        self._waiting_count = 0
         self._waiting_bytes = 0
 
     @property
     def in_flight(self) -> int:
         """The number of pending events, plus callbacks that are waiting for `poll`."""
-        return len(self._producer) + self._waiting
+        return len(self._producer) + self._waiting_count
 
-    def send(self, number: int, event: Event) -> None:
+    def send(self, request_id: int, event: Event) -> None:
         """Send an event. `number` identifies it in the `on_ack` or `on_failure` callback.
 
         Raises without sending: UsageError if the event is too large or write access is denied, EncodeError if a value
@@ -109,13 +109,13 @@ class Sender:
         """
         if not self._topics.is_writable(type(event)):
             self._topics.require_right_to_write(type(event))
-        outgoing = _NumberedRecord(number, self._topics.outgoing(event))
-        call = self._calls.get(outgoing.record.key)
-        if call is not None and (call.waiting or call.topic != outgoing.record.topic):
-            self._wait_for_others(call, outgoing)
+        outgoing = _NumberedRecord(request_id, self._topics.outgoing(event))
+        outbox = self._outboxes.get(outgoing.record.key)
+        if outbox is not None and (outbox.waiting or outbox.topic != outgoing.record.topic):
+            self._enqueue(outbox, outgoing)
         else:
             while not self._produce(outgoing):
-                self.poll(_FULL_POLL_S)
+                self.poll(_BACKPRESSURE_POLL_S)
         self.poll(0)
 
     def poll(self, timeout_s: float) -> None:
@@ -129,85 +129,85 @@ class Sender:
             self._producer.flush(_FLUSH_STEP_S)
             self._send_ready_calls()
 
-    def _wait_for_others(self, call: _CallOnItsWay, outgoing: _NumberedRecord) -> None:
+    def _enqueue(self, outbox: _CallOutbox, outgoing: _NumberedRecord) -> None:
         """Queue an event behind its call's earlier events, and block while the queues are over their limit."""
-        call.waiting.append(outgoing)
-        self._waiting += 1
+        outbox.waiting.append(outgoing)
+        self._waiting_count += 1
         self._waiting_bytes += len(outgoing.record.value)
-        while self._waiting > _WAITING_MAX or self._waiting_bytes > _WAITING_MAX_BYTES:
-            self.poll(_FULL_POLL_S)
+        while self._waiting_count > _WAITING_MAX or self._waiting_bytes > _WAITING_MAX_BYTES:
+            self.poll(_BACKPRESSURE_POLL_S)
 
     def _send_ready_calls(self) -> None:
         """Send the waiting events of each call whose earlier events are acknowledged, up to a change of topic."""
         while self._ready:
             key = next(iter(self._ready))
-            call = self._calls[key]
-            if call.waiting:  # empty if an event of the call has failed
-                call.topic = call.waiting[0].record.topic
-            while call.waiting and call.waiting[0].record.topic == call.topic:
+            outbox = self._outboxes[key]
+            if outbox.waiting:  # empty if an event of the call has failed
+                outbox.topic = outbox.waiting[0].record.topic
+            while outbox.waiting and outbox.waiting[0].record.topic == outbox.topic:
                 try:
-                    if not self._produce(call.waiting[0]):
+                    if not self._produce(outbox.waiting[0]):
                         return  # no room: the call stays first in the order
                 except EpochfenceError as error:
-                    self._failed(self._pop_waiting(call).number, error)
-                    self._fail_rest(call)
+                    self._on_failure(self._pop_waiting(outbox).number, error)
+                    self._fail_waiting(outbox)
                 else:
-                    self._pop_waiting(call)
+                    self._pop_waiting(outbox)
             del self._ready[key]
-            if not call.in_flight and not call.waiting:
-                del self._calls[key]
+            if not outbox.in_flight and not outbox.waiting:
+                del self._outboxes[key]
 
-    def _pop_waiting(self, call: _CallOnItsWay) -> _NumberedRecord:
-        outgoing = call.waiting.popleft()
-        self._waiting -= 1
+    def _pop_waiting(self, outbox: _CallOutbox) -> _NumberedRecord:
+        outgoing = outbox.waiting.popleft()
+        self._waiting_count -= 1
         self._waiting_bytes -= len(outgoing.record.value)
         return outgoing
 
-    def _fail_rest(self, call: _CallOnItsWay) -> None:
-        while call.waiting:
-            number = self._pop_waiting(call).number
-            self._failed(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
+    def _fail_waiting(self, outbox: _CallOutbox) -> None:
+        while outbox.waiting:
+            number = self._pop_waiting(outbox).number
+            self._on_failure(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
 
     def _produce(self, outgoing: _NumberedRecord) -> bool:
         """Return False if the producer's buffer is full. Raises UsageError or ClusterError."""
         topic, partition, key, value = outgoing.record
         try:
-            self._producer.produce(topic, value, key, partition, partial(self._delivered, outgoing))
+            self._producer.produce(topic, value, key, partition, partial(self._on_delivery, outgoing))
         except BufferError:
             return False
         except KafkaException as error:
             raise self._topics.error(outgoing.record, error.args[0]) from None
-        self._calls.setdefault(key, _CallOnItsWay(topic)).in_flight += 1
+        self._outboxes.setdefault(key, _CallOutbox(topic)).in_flight += 1
         return True
 
-    def _delivered(self, outgoing: _NumberedRecord, error: KafkaError | None, message: Message | None) -> None:
+    def _on_delivery(self, outgoing: _NumberedRecord, error: KafkaError | None, message: Message | None) -> None:
         """Report the delivery result, and mark the call as ready once none of its events are in flight."""
         number, record = outgoing
-        call = self._calls[record.key]
-        call.in_flight -= 1
+        outbox = self._outboxes[record.key]
+        outbox.in_flight -= 1
         if error is not None:
-            self._failed(number, self._topics.error(record, error))
-            self._fail_rest(call)
+            self._on_failure(number, self._topics.error(record, error))
+            self._fail_waiting(outbox)
         else:
             offset = None if message is None else message.offset()
             assert offset is not None
-            self._acknowledged(Acknowledged(number, record.topic, record.partition, offset))
-        if not call.in_flight:
-            if call.waiting:
+            self._on_ack(Acknowledged(number, record.topic, record.partition, offset))
+        if not outbox.in_flight:
+            if outbox.waiting:
                 self._ready[record.key] = None
             elif record.key not in self._ready:
-                del self._calls[record.key]
+                del self._outboxes[record.key]
 
 
 # ---- JSON Lines input ------------------------------------------------------------------------------------------------
 
 
-__all__ = ["LINE_MAX_BYTES", "LineInput", "LineSending"]
+__all__ = ["LINE_MAX_BYTES", "JsonLinesSender", "LineInput"]
 
-_QUIET_POLL_S = 0.01
+_IDLE_POLL_S = 0.01
 
 
-class LineSending:
+class JsonLinesSender:
     """Sends one event per line, numbered from 0, and counts acknowledgements by topic.
 
     Stops at the first line that is malformed or cannot be sent. An event that is only too large or too old by the local
@@ -219,28 +219,28 @@ class LineSending:
         self,
         settings: Settings,
         bootstrap: str,
-        acknowledged: Callable[[Acknowledged], None],
-        doubtful: Callable[[int, str], None] = lambda number, why: None,
+        on_ack: Callable[[Acknowledged], None],
+        on_warning: Callable[[int, str], None] = lambda number, why: None,
     ) -> None:
-        self._report = acknowledged
-        self._doubtful = doubtful
+        self._on_ack = on_ack
+        self._on_warning = on_warning
         self._parameters = Parameters(settings.retention_ms, settings.max_body_bytes)
         if is_file(bootstrap):
             self._parameters = ProcessorOptions.of(settings).parameters
-        self._sender = self._open(settings, bootstrap)
+        self._sender = self._create_sender(settings, bootstrap)
         self._failure: tuple[int, EpochfenceError] | None = None
-        self._taken = 0
+        self._lines_read = 0
         self.acknowledged: Counter[str] = Counter()
         """Topic -> number of acknowledged events."""
 
-    def _open(self, settings: Settings, address: str) -> "Sender | FileSender":
+    def _create_sender(self, settings: Settings, address: str) -> "Sender | FileSender":
         if not is_file(address):
-            return Sender(settings, address, self._acknowledged, self._failed)
+            return Sender(settings, address, self._record_ack, self._record_failure)
         from epochfence.clients.connections.file_sender import FileSender
 
-        return FileSender(settings, path_of(address), self._acknowledged, self._failed)
+        return FileSender(settings, path_of(address), self._record_ack, self._record_failure)
 
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether any events are still unacknowledged."""
         return self._sender.in_flight > 0
 
@@ -253,69 +253,71 @@ class LineSending:
         try:
             for line in lines:
                 if line is None:
-                    self._sender.poll(_QUIET_POLL_S)
+                    self._sender.poll(_IDLE_POLL_S)
                 elif line:
                     self._send(line)
                 else:
-                    self._taken += 1  # a blank line keeps its number
-                self._raise_failure()
+                    self._lines_read += 1  # a blank line keeps its number
+                self._raise_if_failed()
         except TextError as error:
-            self._refuse(UsageError(str(error)))
+            self._reject_line(UsageError(str(error)))
         self.finish()
 
     def finish(self) -> None:
         """Wait for the events in flight. Raises the errors of `run`."""
         self._sender.flush()
-        self._raise_failure()
+        self._raise_if_failed()
 
     def _send(self, line: bytes) -> None:
         """Send the event in one line. Raises UsageError if every processor would reject it as malformed."""
         now_ms = wall_clock_ms()
         try:
-            event = read_event(line, self._taken, now_ms=now_ms).event
-            flaw = fault(event, now_ms, self._parameters)
-            if flaw is not None and flaw.reason is Reason.MALFORMED:
-                raise TextError(flaw.why)
-            self._sender.send(self._taken, event)
-            if flaw is not None:
-                self._doubtful(self._taken, flaw.why)
+            event = read_event(line, self._lines_read, now_ms=now_ms).event
+            violation = fault(event, now_ms, self._parameters)
+            if violation is not None and violation.reason is Reason.MALFORMED:
+                raise TextError(violation.why)
+            self._sender.send(self._lines_read, event)
+            if violation is not None:
+                self._on_warning(self._lines_read, violation.why)
         except (TextError, EncodeError) as error:
-            self._refuse(UsageError(str(error)))
+            self._reject_line(UsageError(str(error)))
         except EpochfenceError as error:
-            self._refuse(error)
-        self._taken += 1
+            self._reject_line(error)
+        self._lines_read += 1
 
-    def _refuse(self, error: EpochfenceError) -> None:
+    def _reject_line(self, error: EpochfenceError) -> None:
         """Flush the preceding lines, then raise the error for the current one."""
         self.finish()
-        raise _about_line(
-            self._taken,
+        raise _build_line_error(
+            self._lines_read,
             error,
-            f"This line and the lines after it were not sent. {self._total} events before it were acknowledged",
+            f"This line and the lines after it were not sent. {self._acknowledged_count} events before it were acknowledged",
         )
 
-    def _raise_failure(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is None:
             return
         # Wait for the other events, so that the message has the right count.
         self._sender.flush()
         number, error = self._failure
-        raise _about_line(number, error, f"{self._total} of the {self._taken} lines that were read are acknowledged")
+        raise _build_line_error(
+            number, error, f"{self._acknowledged_count} of the {self._lines_read} lines that were read are acknowledged"
+        )
 
     @property
-    def _total(self) -> int:
+    def _acknowledged_count(self) -> int:
         return self.acknowledged.total()
 
-    def _acknowledged(self, acknowledged: Acknowledged) -> None:
-        self.acknowledged[acknowledged.topic] += 1
-        self._report(acknowledged)
+    def _record_ack(self, ack: Acknowledged) -> None:
+        self.acknowledged[ack.topic] += 1
+        self._on_ack(ack)
 
-    def _failed(self, number: int, error: EpochfenceError) -> None:
+    def _record_failure(self, number: int, error: EpochfenceError) -> None:
         """Store the error with the lowest line number."""
         if self._failure is None or number < self._failure[0]:
             self._failure = (number, error)
 
 
-def _about_line(number: int, error: EpochfenceError, what_was_done: str) -> EpochfenceError:
+def _build_line_error(number: int, error: EpochfenceError, progress: str) -> EpochfenceError:
     # The reason may repeat a name from the line, which may contain control characters.
-    return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {what_was_done}")
+    return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {progress}")

@@ -24,15 +24,15 @@ log = Log()
 
 Value = TypeVar("Value")
 
-PATIENCE_S = 30.0
+RETRY_TIMEOUT_S = 30.0
 """How long to retry an unavailable database. A restart or failover takes seconds."""
-_TRIES = 10
-_PAUSE_S = 0.01
-_MAX_PAUSE_S = 1.0
+_MAX_CONFLICT_ATTEMPTS = 10
+_RETRY_DELAY_S = 0.01
+_MAX_RETRY_DELAY_S = 1.0
 
-_CONFLICTS = frozenset({"40001", "40P01", "55P03"})
+_CONFLICT_STATES = frozenset({"40001", "40P01", "55P03"})
 """Serialization failure, deadlock, lock timeout."""
-_AWAY = ("08", "53", "57P")
+_UNAVAILABLE_STATE_PREFIXES = ("08", "53", "57P")
 """Connection failure, insufficient resources, server shutting down or starting."""
 _READ_ONLY = "25006"
 """The server is not the primary, or not yet."""
@@ -40,23 +40,25 @@ _NO_SUCH_STATEMENT = frozenset({"26000", "42P05"})
 """The statement was prepared on another connection: a pooler has changed the connection."""
 _ABORTED = "25P02"
 """An earlier statement failed, so PostgreSQL rejects all others until the transaction ends."""
-_DOOMED = frozenset({"40001", "40P01"})
+_TRANSACTION_FATAL_STATES = frozenset({"40001", "40P01"})
 """After these errors a savepoint does not help. The whole transaction must run again."""
-_MYSQL = {1205: "55P03", 1213: "40P01"}
+_SQLSTATE_BY_MYSQL_CODE = {1205: "55P03", 1213: "40P01"}
 _SQLITE_BUSY = 5
 
 
-def sql_state(error: DBAPIError) -> str | None:
+def get_sqlstate(error: DBAPIError) -> str | None:
     """Return the error's SQLSTATE, or None. Each driver exposes it differently."""
-    of_driver: Any = error.orig
-    state = getattr(of_driver, "sqlstate", None) or getattr(of_driver, "pgcode", None)  # psycopg and asyncpg; psycopg2
-    if state is None and of_driver.args:
-        (first, *_) = of_driver.args
-        if isinstance(first, dict):  # pg8000
-            state = first.get("C")
-        elif isinstance(first, int):  # MySQL's drivers
-            state = _MYSQL.get(first)
-    if state is None and getattr(of_driver, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY:
+    driver_error: Any = error.orig
+    state = getattr(driver_error, "sqlstate", None) or getattr(
+        driver_error, "pgcode", None
+    )  # psycopg and asyncpg; psycopg2
+    if state is None and driver_error.args:
+        (first_arg, *_) = driver_error.args
+        if isinstance(first_arg, dict):  # pg8000
+            state = first_arg.get("C")
+        elif isinstance(first_arg, int):  # MySQL's drivers
+            state = _SQLSTATE_BY_MYSQL_CODE.get(first_arg)
+    if state is None and getattr(driver_error, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY:
         return "55P03"
     return state
 
@@ -74,10 +76,10 @@ class SqlTransactions:
                 "create_engine, with psycopg, psycopg2, pg8000 or sqlite3"
             )
         self._engine = engine
-        self._process = os.getpid()
-        self._prepares = True
+        self._pid = os.getpid()
+        self._use_prepared = True
 
-    def run(self, work: Callable[[Connection], Value], *, patience_s: float | None = None) -> Value:
+    def run(self, work: Callable[[Connection], Value], *, retry_timeout_s: float | None = None) -> Value:
         """Run `work` in a transaction, and return its result after the commit. If it raises, roll back.
 
         Conflicts with other transactions get up to ten attempts. An unavailable database is retried for
@@ -86,38 +88,38 @@ class SqlTransactions:
 
         SQLAlchemy's errors propagate. Raises UsageError if `work` swallowed an error that aborted the transaction.
         """
-        deadline = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
-        conflicts = absences = 0
+        deadline = time.monotonic() + (RETRY_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s)
+        conflicts = outages = 0
         while True:
             connecting = True
-            prepares = self._prepares
+            use_prepared = self._use_prepared
             try:
-                with self._connect() as connection, _prepared_or_not(connection, prepares):
+                with self._connect() as connection, _configure_prepared_statements(connection, use_prepared):
                     connecting = False
-                    with connection.begin(), refuse_swallowed():
+                    with connection.begin(), detect_aborted_transaction():
                         return work(connection)
             except DBAPIError as error:
-                state = sql_state(error)
-                if state in _NO_SUCH_STATEMENT and prepares:
-                    self._prepares = False
-                elif state in _CONFLICTS and conflicts < _TRIES - 1:
+                state = get_sqlstate(error)
+                if state in _NO_SUCH_STATEMENT and use_prepared:
+                    self._use_prepared = False
+                elif state in _CONFLICT_STATES and conflicts < _MAX_CONFLICT_ATTEMPTS - 1:
                     conflicts += 1
-                    time.sleep(_PAUSE_S * conflicts)
-                elif _is_away(error, state, connecting) and (not absences or time.monotonic() < deadline):
-                    absences += 1
+                    time.sleep(_RETRY_DELAY_S * conflicts)
+                elif _is_unavailable(error, state, connecting) and (not outages or time.monotonic() < deadline):
+                    outages += 1
                     if state == _READ_ONLY:
                         self._engine.dispose()  # a new connection may find the primary
-                    if absences > 1:
-                        time.sleep(backoff(absences, _PAUSE_S, _MAX_PAUSE_S))
+                    if outages > 1:
+                        time.sleep(backoff(outages, _RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
                 else:
                     raise
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)
 
     def _connect(self) -> Connection:
         """Check out a connection. Discard the pool after a fork, or if it returns a dead connection."""
-        if os.getpid() != self._process:  # a forked process must not use its parent's connections
+        if os.getpid() != self._pid:  # a forked process must not use its parent's connections
             self._engine.dispose(close=False)
-            self._process = os.getpid()
+            self._pid = os.getpid()
         driver: Any = self._engine.dialect.dbapi
         try:
             return self._engine.connect()
@@ -129,32 +131,36 @@ class SqlTransactions:
 
 
 @contextmanager
-def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
+def _configure_prepared_statements(connection: Connection, use_prepared: bool) -> Iterator[None]:
     """Disable psycopg's prepared statements in this block, unless `use_prepared`.
 
     psycopg prepares a statement after five uses, which fails if a pooler shares the connections.
     """
     driver: Any = connection.connection.driver_connection
-    if prepares or not hasattr(driver, "prepare_threshold"):
+    if use_prepared or not hasattr(driver, "prepare_threshold"):
         yield
         return
-    before = driver.prepare_threshold
+    previous_threshold = driver.prepare_threshold
     driver.prepare_threshold = None
     try:
         yield
     finally:
-        driver.prepare_threshold = before
+        driver.prepare_threshold = previous_threshold
 
 
-def _is_away(error: DBAPIError, state: str | None, connecting: bool) -> bool:
-    if error.connection_invalidated or state == _READ_ONLY or (state is not None and state.startswith(_AWAY)):
+def _is_unavailable(error: DBAPIError, state: str | None, connecting: bool) -> bool:
+    if (
+        error.connection_invalidated
+        or state == _READ_ONLY
+        or (state is not None and state.startswith(_UNAVAILABLE_STATE_PREFIXES))
+    ):
         return True
     # If a connection fails, psycopg gives no SQLSTATE.
     return connecting and state is None and isinstance(error, OperationalError | InterfaceError)
 
 
 @contextmanager
-def refuse_swallowed() -> Iterator[None]:
+def detect_aborted_transaction() -> Iterator[None]:
     """Raise UsageError if a statement fails because an earlier, swallowed error aborted the transaction.
 
     PostgreSQL turns the COMMIT of such a transaction into a ROLLBACK, and drivers report no error.
@@ -162,12 +168,12 @@ def refuse_swallowed() -> Iterator[None]:
     try:
         yield
     except DBAPIError as error:
-        if sql_state(error) == _ABORTED:
-            raise swallowed() from None
+        if get_sqlstate(error) == _ABORTED:
+            raise aborted_transaction_error() from None
         raise
 
 
-def swallowed() -> UsageError:
+def aborted_transaction_error() -> UsageError:
     return UsageError(
         "nothing is committed, because an error of the database was caught inside the transaction. PostgreSQL ends a "
         "transaction with its first error. Put the statement that may fail into `with connection.begin_nested():`, and "
@@ -175,31 +181,31 @@ def swallowed() -> UsageError:
     )
 
 
-def met_aborted(error: BaseException) -> bool:
+def is_caused_by_aborted_transaction(error: BaseException) -> bool:
     """Search the exception chain, which may be cyclic, for PostgreSQL's "transaction is aborted" error."""
     chain: list[BaseException | None] = [error]
-    while (link := chain[-1]) is not None and link not in chain[:-1]:
-        if isinstance(link, DBAPIError) and sql_state(link) == _ABORTED:
+    while (cause := chain[-1]) is not None and cause not in chain[:-1]:
+        if isinstance(cause, DBAPIError) and get_sqlstate(cause) == _ABORTED:
             return True
-        chain.append(link.__cause__ or link.__context__)
+        chain.append(cause.__cause__ or cause.__context__)
     return False
 
 
 @contextmanager
-def statements_apart(connection: Connection) -> Iterator[None]:
+def savepoint_per_statement(connection: Connection) -> Iterator[None]:
     """In this block, roll back only a failed statement instead of aborting the whole PostgreSQL transaction.
 
     Like pgjdbc's `autosave`, this costs one extra round trip per statement. Raw driver cursors are not covered.
     """
     savepoints = _Savepoints(connection)
-    savepoints.send("SAVEPOINT epochfence_begin")
+    savepoints.execute("SAVEPOINT epochfence_begin")
     event.listen(connection, "before_cursor_execute", savepoints.before_statement)
     try:
         yield
-        savepoints.undo_failed()
+        savepoints.roll_back_if_failed()
     finally:
         event.remove(connection, "before_cursor_execute", savepoints.before_statement)
-    savepoints.send("RELEASE SAVEPOINT epochfence_begin")  # and all savepoints after it
+    savepoints.execute("RELEASE SAVEPOINT epochfence_begin")  # and all savepoints after it
 
 
 class _Savepoints:
@@ -207,47 +213,47 @@ class _Savepoints:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._sending = False
-        self._latest: Any = None
+        self._is_executing = False
+        self._latest_context: Any = None
         self._error: DBAPIError | None = None
 
-    def send(self, statement: str) -> None:
+    def execute(self, statement: str) -> None:
         """Execute a savepoint command, without creating a savepoint for it."""
-        self._sending = True
+        self._is_executing = True
         try:
             # The handler may have set server-side cursors, which accept only a SELECT.
             self._connection.exec_driver_sql(statement, execution_options={"stream_results": False})
         finally:
-            self._sending = False
+            self._is_executing = False
 
     def before_statement(self, _connection: Any, _cursor: Any, _text: Any, _values: Any, context: Any, _: Any) -> None:
         """Roll back the previous statement if it failed, and set a savepoint for the next."""
         # The batches of a multi-row INSERT share one context, and are rolled back together.
-        if self._sending or context is self._latest:
+        if self._is_executing or context is self._latest_context:
             return
-        self.undo_failed()
-        self.send("SAVEPOINT epochfence_statement")
-        self._latest = context
+        self.roll_back_if_failed()
+        self.execute("SAVEPOINT epochfence_statement")
+        self._latest_context = context
         # SQLAlchemy's error event is engine-wide, so hook this per-statement method instead.
-        context.handle_dbapi_exception = partial(self._failed, context)
+        context.handle_dbapi_exception = partial(self._record_error, context)
 
-    def _failed(self, context: Any, error: Exception) -> None:
+    def _record_error(self, context: Any, error: Exception) -> None:
         # An earlier statement can also fail, while its rows are fetched. Rolling it back would discard the later
         # statements too, so in that case the transaction stays aborted.
-        if context is self._latest:
+        if context is self._latest_context:
             self._error = OperationalError(None, None, error)
 
-    def undo_failed(self) -> None:
+    def roll_back_if_failed(self) -> None:
         """Roll back the last statement if it failed. Re-raise its error if the whole transaction must be retried."""
         if self._error is None:
             return
-        if sql_state(self._error) in _DOOMED:
+        if get_sqlstate(self._error) in _TRANSACTION_FATAL_STATES:
             raise self._error
-        self.send("ROLLBACK TO SAVEPOINT epochfence_statement")
+        self.execute("ROLLBACK TO SAVEPOINT epochfence_statement")
         self._error = None
 
 
-def refuse_autocommit(connection: Connection) -> None:
+def reject_autocommit(connection: Connection) -> None:
     """Raise UsageError in autocommit mode. Call this after a write, since SQLite begins transactions lazily."""
     if connection.dialect.name == "sqlite":
         driver = connection.connection.driver_connection

@@ -40,7 +40,7 @@ MCP_KEY = f"{MCP_PREFIX}idempotency-key"
 MAX_KEY_BYTES = 1_024
 """Maximum size of an idempotency key in UTF-8. Servers reject header fields of several kilobytes."""
 
-_LARGEST = 2**63 - 1
+_MAX_INT64 = 2**63 - 1
 # [0-9], because \d also matches the digits of other scripts.
 _TOKEN = re.compile(r"(0|[1-9][0-9]{0,18})-([1-9][0-9]{0,18})")
 _STRING = re.compile(r'"((?:[ !#-\[\]-~]|\\["\\])*)"')
@@ -82,16 +82,16 @@ class FenceToken(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "FenceToken":
         """Parse `<incarnation>-<epoch>`, or raise TokenMalformedError."""
-        numbers = _TOKEN.fullmatch(text)
-        if numbers is None or max(int(numbers[1]), int(numbers[2])) > _LARGEST:
+        match = _TOKEN.fullmatch(text)
+        if match is None or max(int(match[1]), int(match[2])) > _MAX_INT64:
             raise TokenMalformedError(
                 f"not a fence token: {_excerpt(text)}. A token is <incarnation>-<epoch>, such as 1042-3"
             )
-        return cls(int(numbers[1]), int(numbers[2]))
+        return cls(int(match[1]), int(match[2]))
 
     def text(self) -> str:
         """Format as `<incarnation>-<epoch>`. Raises TokenMalformedError if a number is out of range."""
-        if not (0 <= self.incarnation <= _LARGEST and 1 <= self.epoch <= _LARGEST):
+        if not (0 <= self.incarnation <= _MAX_INT64 and 1 <= self.epoch <= _MAX_INT64):
             raise TokenMalformedError(f"not a fence token: incarnation {self.incarnation}, epoch {self.epoch}")
         return f"{self.incarnation}-{self.epoch}"
 
@@ -106,12 +106,12 @@ class Carried(NamedTuple):
 
 def to_headers(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build a request's fencing headers. Raises TokenMalformedError if a value cannot be sent."""
-    _check_text("call_id", call_id, MAX_CALL_ID_BYTES)
-    _check_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
+    _validate_text("call_id", call_id, MAX_CALL_ID_BYTES)
+    _validate_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return {
-        CALL_HEADER: _structured(call_id),
+        CALL_HEADER: _encode_structured_string(call_id),
         TOKEN_HEADER: token.text(),
-        KEY_HEADER: _structured(idempotency_key),
+        KEY_HEADER: _encode_structured_string(idempotency_key),
     }
 
 
@@ -120,79 +120,79 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
     Raises TokenMissingError if one is absent, and TokenMalformedError if one is invalid or repeated.
     """
-    ours = _only_ours(headers.items())
-    call_id = _unstructured(CALL_HEADER, _required_header(ours, CALL_HEADER))
-    token = FenceToken.parse(_required_header(ours, TOKEN_HEADER).strip(" \t"))
-    key = _unstructured(KEY_HEADER, _required_header(ours, KEY_HEADER))
-    return _checked(call_id, token, key)
+    fence_headers = _extract_fence_headers(headers.items())
+    call_id = _decode_structured_string(CALL_HEADER, _require_header(fence_headers, CALL_HEADER))
+    token = FenceToken.parse(_require_header(fence_headers, TOKEN_HEADER).strip(" \t"))
+    key = _decode_structured_string(KEY_HEADER, _require_header(fence_headers, KEY_HEADER))
+    return _validate_fields(call_id, token, key)
 
 
 def to_mcp_meta(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build the entries for an MCP request's `_meta`. Raises TokenMalformedError if a value cannot be sent."""
-    _checked(call_id, token, idempotency_key)
+    _validate_fields(call_id, token, idempotency_key)
     return {MCP_CALL_ID: call_id, MCP_TOKEN: token.text(), MCP_KEY: idempotency_key}
 
 
 def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
     """Parse the fencing entries of an MCP request's `_meta`. Raises TokenMissingError or TokenMalformedError."""
-    texts = {}
+    values = {}
     for name in (MCP_CALL_ID, MCP_TOKEN, MCP_KEY):
         value = (meta or {}).get(name)
         if value is None:
             raise TokenMissingError(f"the request's _meta has no {name}")
         if not isinstance(value, str):
             raise TokenMalformedError(f"{name} in the request's _meta is not a string")
-        texts[name] = value
-    return _checked(texts[MCP_CALL_ID], FenceToken.parse(texts[MCP_TOKEN]), texts[MCP_KEY])
+        values[name] = value
+    return _validate_fields(values[MCP_CALL_ID], FenceToken.parse(values[MCP_TOKEN]), values[MCP_KEY])
 
 
-def _only_ours(items: Iterable[tuple[str, str]]) -> dict[str, str]:
+def _extract_fence_headers(items: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return the fencing headers by canonical name. Raises TokenMalformedError if one is repeated."""
     # The input is pairs, not a mapping, because web frameworks expose a repeated header only through `items()`.
-    ours = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
+    canonical_names = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
     values: dict[str, str] = {}
     for name, value in items:
-        known = ours.get(name.lower())
-        if known is None:
+        canonical_name = canonical_names.get(name.lower())
+        if canonical_name is None:
             continue
-        if known in values:
-            raise TokenMalformedError(f"the header {known} appears twice")
-        values[known] = value
+        if canonical_name in values:
+            raise TokenMalformedError(f"the header {canonical_name} appears twice")
+        values[canonical_name] = value
     return values
 
 
-def _required_header(headers: Mapping[str, str], name: str) -> str:
+def _require_header(headers: Mapping[str, str], name: str) -> str:
     if name not in headers:
         raise TokenMissingError(f"the request has no header {name}")
     return headers[name]
 
 
-def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
+def _validate_fields(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
     # Formatting raises if the token is out of range.
     token.text()
-    _check_text("call_id", call_id, MAX_CALL_ID_BYTES)
-    _check_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
+    _validate_text("call_id", call_id, MAX_CALL_ID_BYTES)
+    _validate_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return Carried(call_id, token, idempotency_key)
 
 
-def _check_text(what: str, text: str, max_bytes: int) -> None:
+def _validate_text(label: str, text: str, max_bytes: int) -> None:
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise TokenMalformedError(f"the {what} is not UTF-8") from None
+        raise TokenMalformedError(f"the {label} is not UTF-8") from None
     if not 1 <= size <= max_bytes:
-        raise TokenMalformedError(f"the {what} has {size:,} bytes; it has 1 to {max_bytes:,}")
+        raise TokenMalformedError(f"the {label} has {size:,} bytes; it has 1 to {max_bytes:,}")
 
 
-def _structured(text: str) -> str:
+def _encode_structured_string(text: str) -> str:
     """Encode printable ASCII as an RFC 8941 String, and anything else as an RFC 9651 Display String."""
     if text.isascii() and text.isprintable():
         return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
-    plain = {byte for byte in range(0x20, 0x7F) if byte not in b'%"'}
-    return '%"' + "".join(chr(byte) if byte in plain else f"%{byte:02x}" for byte in text.encode()) + '"'
+    unescaped = {byte for byte in range(0x20, 0x7F) if byte not in b'%"'}
+    return '%"' + "".join(chr(byte) if byte in unescaped else f"%{byte:02x}" for byte in text.encode()) + '"'
 
 
-def _unstructured(name: str, value: str) -> str:
+def _decode_structured_string(name: str, value: str) -> str:
     """Decode a String or Display String. Raises TokenMalformedError for any other value."""
     value = value.strip(" \t")
     # Bound the input before parsing: up to three characters per byte, plus the three delimiters.

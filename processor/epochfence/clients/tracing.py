@@ -15,10 +15,10 @@ from typing import Any
 
 from epochfence.protocol.conventions.relations import SPAN_ID, TRACE_ID
 
-_IDS = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
+_SPAN_IDS_PATTERN = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
 
 
-def _trace() -> Any:
+def _get_trace_module() -> Any:
     """Return `opentelemetry.trace`, or None if it is not imported or another thread is still importing it."""
     module = sys.modules.get("opentelemetry.trace")
     if not hasattr(module, "get_tracer"):
@@ -28,59 +28,64 @@ def _trace() -> Any:
 
 def is_tracing() -> bool:
     """Whether the program has imported OpenTelemetry."""
-    return _trace() is not None
+    return _get_trace_module() is not None
 
 
 @contextmanager
-def span(what: str, tool: str, *, of_call: Mapping[str, str] | None = None, **attributes: str) -> Iterator[None]:
+def span(
+    operation: str, tool: str, *, call_labels: Mapping[str, str] | None = None, **attributes: str
+) -> Iterator[None]:
     """Run the block in a span named "<operation> <tool>".
 
     Its parent is the span recorded in `call_labels`, or the current span if that is None.
     """
-    trace = _trace()
+    trace = _get_trace_module()
     if trace is None:
         yield
         return
     with trace.get_tracer("epochfence").start_as_current_span(
-        f"{what} {tool}",
-        None if of_call is None else _context_in(trace, of_call),
-        attributes=_named({"tool": tool, **attributes}),
+        f"{operation} {tool}",
+        None if call_labels is None else _parse_parent_context(trace, call_labels),
+        attributes=_add_prefix({"tool": tool, **attributes}),
         record_exception=False,
         set_status_on_exception=False,
-    ) as opened:
+    ) as current_span:
         try:
             yield
         except Exception as error:
-            opened.set_attribute("error.type", type(error).__name__)
-            opened.set_status(trace.StatusCode.ERROR)
+            current_span.set_attribute("error.type", type(error).__name__)
+            current_span.set_status(trace.StatusCode.ERROR)
             raise
 
 
-def note(*, is_error: bool = False, **attributes: str) -> None:
+def annotate_span(*, is_error: bool = False, **attributes: str) -> None:
     """Set attributes on the current span. Call this inside a `span` block."""
-    if (trace := _trace()) is not None:
-        trace.get_current_span().set_attributes(_named(attributes))
+    if (trace := _get_trace_module()) is not None:
+        trace.get_current_span().set_attributes(_add_prefix(attributes))
         if is_error:
             trace.get_current_span().set_status(trace.StatusCode.ERROR)
 
 
-def labels() -> dict[str, str]:
+def get_span_labels() -> dict[str, str]:
     """Return the current span's ids as call labels, or {} if there is no span."""
-    trace = _trace()
-    if trace is None or not (ids := trace.get_current_span().get_span_context()).is_valid:
+    trace = _get_trace_module()
+    if trace is None or not (span_context := trace.get_current_span().get_span_context()).is_valid:
         return {}
-    return {TRACE_ID: f"{ids.trace_id:032x}", SPAN_ID: f"{ids.span_id:016x}-{ids.trace_flags:02x}"}
+    return {
+        TRACE_ID: f"{span_context.trace_id:032x}",
+        SPAN_ID: f"{span_context.span_id:016x}-{span_context.trace_flags:02x}",
+    }
 
 
-def _context_in(trace: Any, of_call: Mapping[str, str]) -> Any:
+def _parse_parent_context(trace: Any, call_labels: Mapping[str, str]) -> Any:
     """Rebuild a call's span context. Without valid ids, return a context that starts a new trace."""
-    matched = _IDS.fullmatch(f"{of_call.get(TRACE_ID)} {of_call.get(SPAN_ID)}")
-    if matched is None:
+    match = _SPAN_IDS_PATTERN.fullmatch(f"{call_labels.get(TRACE_ID)} {call_labels.get(SPAN_ID)}")
+    if match is None:
         return trace.set_span_in_context(trace.INVALID_SPAN)
-    trace_id, span_id, flags = (int(part, 16) for part in matched.groups())
-    ids = trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
-    return trace.set_span_in_context(trace.NonRecordingSpan(ids))
+    trace_id, span_id, flags = (int(part, 16) for part in match.groups())
+    span_context = trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
+    return trace.set_span_in_context(trace.NonRecordingSpan(span_context))
 
 
-def _named(attributes: Mapping[str, str]) -> dict[str, str]:
+def _add_prefix(attributes: Mapping[str, str]) -> dict[str, str]:
     return {f"epochfence.{name}": value for name, value in attributes.items()}

@@ -14,11 +14,11 @@ from epochfence.clients.function_runner import reserved_thread
 class UndoSlots:
     """The slots of one tool."""
 
-    def __init__(self, at_once: int) -> None:
-        self._slots = asyncio.Semaphore(at_once)
+    def __init__(self, concurrency: int) -> None:
+        self._slots = asyncio.Semaphore(concurrency)
 
     @asynccontextmanager
-    async def take(self) -> AsyncIterator[None]:
+    async def acquire(self) -> AsyncIterator[None]:
         """Wait for a slot and a thread. In the block, `call_function` uses that thread."""
         async with self._slots, reserved_thread(self):
             yield

@@ -35,7 +35,7 @@ _SCENE_TIMEOUT_S = 45.0
 class _QuietCompensator(Compensator):
     """A compensator that sends no alerts, because the demo already displays the late success."""
 
-    def _has_function(self, tool: str) -> bool:
+    def _has_handler(self, tool: str) -> bool:
         return False
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from epochfence.audit.search import parse_call_uuid
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.records import CallRecord
@@ -38,7 +38,7 @@ class CallNames:
 
     async def fetch_calls(self, connection: Connection) -> list[CallRecord]:
         """Return the matching calls, in any state. Scans the entire epoch table."""
-        return await reader_of(connection).calls(lambda record: bool(self.matching(record)))
+        return await as_log_reader(connection).calls(lambda record: bool(self.matching(record)))
 
 
 async def find_unknown_names(connection: Connection, names: Iterable[str]) -> list[str]:

@@ -12,8 +12,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from epochfence.call_view import State, state_after
-from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_what_was_wanted
-from epochfence.clients.round_trip import NoSuchCallError, end_tasks
+from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_request_fulfilled
+from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.relations import undo_id
@@ -48,7 +48,7 @@ class Resolution(Enum):
     def is_recorded_by(self, decision: Decision) -> bool:
         """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
         if self is Resolution.UNDO_AGAIN:
-            return is_what_was_wanted(decision, done=False)
+            return is_request_fulfilled(decision, done=False)
         return state_after(decision) is self.goal
 
 
@@ -174,7 +174,7 @@ class Resolver:
                 for task in tasks:
                     yield await task
             finally:
-                await end_tasks([task for task in tasks if not task.done()])
+                await cancel_and_wait([task for task in tasks if not task.done()])
 
     async def _close(self, record: CallRecord) -> Resolved:
         try:

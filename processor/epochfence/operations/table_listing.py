@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from epochfence.call_view.states import State, state_after_rollback, state_of_record
-from epochfence.clients.reading.epoch_table import CallInTable, TablePartition, read_call, read_table
+from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -78,7 +78,7 @@ class TableListing:
             return self._read(None)
         return self._read(lambda record: wanted.fits(record, undos))
 
-    def call(self, call_id: str) -> tuple[CallInTable | None, Undos]:
+    def call(self, call_id: str) -> tuple[LocatedCall | None, Undos]:
         call = read_call(self._settings, self._address, call_id, notify=self._notify)
         if call is None or state_of_record(call.record) not in (State.DONE, State.KEPT):
             return call, {}
@@ -86,4 +86,4 @@ class TableListing:
         return call, {} if undo is None else {undo.record.call_id: state_of_record(undo.record)}
 
     def _read(self, wanted: Callable[[CallRecord], bool] | None) -> Iterator[TablePartition]:
-        return read_table(self._settings, self._address, wanted=wanted, notify=self._notify)
+        return read_table(self._settings, self._address, predicate=wanted, notify=self._notify)

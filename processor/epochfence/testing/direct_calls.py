@@ -14,7 +14,7 @@ from typing import Any, cast
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls import RunningCall
-from epochfence.clients.returned_work import run_to_end
+from epochfence.clients.returned_work import await_fully
 from epochfence.clients.token import FenceToken
 
 
@@ -56,7 +56,7 @@ class StandIn:
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call an async tool."""
         with self.receiving(DirectCall.new(tool)):
-            return await run_to_end(tool.function(*args, **named))
+            return await await_fully(tool.function(*args, **named))
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a sync tool in the caller's thread. If it returns a coroutine, that runs as part of the same call."""
@@ -67,7 +67,7 @@ class StandIn:
 
     async def _continue(self, call: RunningCall, work: Awaitable[Any]) -> Any:
         with self.receiving(call):
-            return await run_to_end(work)
+            return await await_fully(work)
 
     def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""

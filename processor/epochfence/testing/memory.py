@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager
 from epochfence.audit.archive import default_extents
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
-from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home
+from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, OwnerLoop
 from epochfence.clients.connections.log_reader import LogReader
-from epochfence.clients.reading.call_watches import CallWatch, Watches
+from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
 from epochfence.engine.snapshots import INTERVAL
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
@@ -232,9 +232,9 @@ class MemoryConnection(LogReader):
     """A Connection to a MemoryCluster."""
 
     def __init__(self, cluster: MemoryCluster) -> None:
-        self.home = Home()
+        self.home = OwnerLoop()
         self._cluster = cluster
-        self._watches = Watches()
+        self._watches = WatchRegistry()
         self._decided = asyncio.Event()
         self._written: dict[tuple[str, int], int] = {}
         self._closed = False
@@ -343,7 +343,7 @@ class MemoryConnection(LogReader):
     def take(self, found: CommittedDecision) -> None:
         """Deliver a newly committed decision to its watches, and wake the readers."""
         key = found.decision.call_id.encode()
-        if self._watches.wants(key):
+        if self._watches.is_watched(key):
             self._watches.deliver(key, found)
         self._decided.set()
 

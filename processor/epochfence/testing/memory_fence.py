@@ -19,7 +19,7 @@ from epochfence.agents.scope.call_sites import this_call
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
-from epochfence.clients.returned_work import run_to_end
+from epochfence.clients.returned_work import await_fully
 from epochfence.errors import UsageError, must_be
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -196,11 +196,11 @@ class _Injector:
             with self._next_fault(tool) as delay_s:
                 if delay_s:
                     await asyncio.sleep(delay_s)
-                return await run_to_end(function(*args, **named))
+                return await await_fully(function(*args, **named))
 
         async def continued(work: Awaitable[Any], fault: ExitStack) -> Any:
             with fault:
-                return await run_to_end(work)
+                return await await_fully(work)
 
         @wraps(function)
         def plain(*args: Any, **named: Any) -> Any:

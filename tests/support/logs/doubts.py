@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from epochfence.clients.call_state import opening_id
+from epochfence.clients.call_state import new_opening_id
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.finishing import FinishedBy, finished_why, kept_why
@@ -24,7 +24,7 @@ class Doubt:
             "orphans": Orphans.COMPENSATE,
             "labels": {FINISH: "undo"} if finishes else {},
         }
-        archive.say(call(call_id=call_id, event_id=opening_id(1_000, finishes=finishes), tool="send_mail", **terms))
+        archive.say(call(call_id=call_id, event_id=new_opening_id(1_000, finishes=finishes), tool="send_mail", **terms))
 
     def times_out(self, epoch=1, cause=Cause.DEADLINE, why=""):
         self._archive.say(replace(timeout(epoch, cause, **self._names), event_id=new_id(why)))

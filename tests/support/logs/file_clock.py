@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest import mock
 
 from epochfence.audit.archive import FileSource
-from epochfence.clients.connections.file import encoded
+from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider
 from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import EventToAppend
@@ -59,7 +59,8 @@ class FastLog:
     def send(self, *events):
         """Decide the events in one transaction. Returns their decisions in the same order."""
         said = [
-            EventToAppend(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(one)]), *encoded(one, PREFIX)) for one in events
+            EventToAppend(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(one)]), *encode_record(one, PREFIX))
+            for one in events
         ]
         self.now_ms += 1
         found = [self._decoder.decision(one.value) for one in self.decider.decide(said).decided]

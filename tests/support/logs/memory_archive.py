@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.audit.archive import Archive, Extent, default_extents
-from epochfence.clients.round_trip import question
+from epochfence.clients.round_trip import build_state_query
 from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.table_writing import table_rows
 from epochfence.engine.task import PartitionTask, TaskState
@@ -199,8 +199,8 @@ class MemoryArchive:
 def asked_about() -> MemoryArchive:
     """An honest call, about which somebody asked before and after its answer, and a call that nobody opened."""
     archive = MemoryArchive()
-    archive.say(call(occurred_at_ms=archive.now_ms), question(CALL_ID, "planner", 0))
-    archive.say(result(1), question(CALL_ID, "operator", 0), question("nobody", "planner", 0))
+    archive.say(call(occurred_at_ms=archive.now_ms), build_state_query(CALL_ID, "planner", 0))
+    archive.say(result(1), build_state_query(CALL_ID, "operator", 0), build_state_query("nobody", "planner", 0))
     return archive
 
 

@@ -26,10 +26,10 @@ def line(function: Any, text: str) -> str:
 
 
 POINTS = (
-    line(ToolGateway._act_on, "await run_tool"),
-    line(ToolGateway._answer, "await self._answering.do"),
-    line(ToolGateway._answer, "await self._send"),
-    line(ToolGateway._read_back, "self._unread.pop"),
+    line(ToolGateway._handle_dispatch, "await run_tool"),
+    line(ToolGateway._report_outcome, "await self._answering.do"),
+    line(ToolGateway._report_outcome, "await self._send"),
+    line(ToolGateway._on_decision, "self._unread.pop"),
     line(Compensator._compensate, "await _run"),
     line(Compensator._compensate, "await self._finishing.do"),
     line(Compensator._compensate, "await self._answer"),

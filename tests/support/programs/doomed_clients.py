@@ -127,7 +127,7 @@ async def live_in_memory(directory: Path, name: str) -> None:
             async with asyncio.timeout(LONG_MS / 1000):
                 while not cluster.at_rest():
                     await asyncio.sleep(1)
-            await asyncio.sleep(2 * dispatch_loop.SAVE_EVERY_S)
+            await asyncio.sleep(2 * dispatch_loop.SAVE_INTERVAL_S)
 
 
 async def live_on_log(directory: Path, name: str, settings: dict[str, str]) -> None:

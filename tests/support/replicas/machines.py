@@ -5,7 +5,7 @@ import contextvars
 from collections import defaultdict
 from contextlib import asynccontextmanager
 
-from epochfence.clients.call_state import AbandonedRights
+from epochfence.clients.call_state import AbandonedStartRights
 from epochfence.protocol.ledgers import is_request
 from epochfence.testing import VirtualTimeLoop
 
@@ -140,7 +140,7 @@ class RightsOfEachMachine:
     """Replaces the AbandonedRights that all planners of a process share."""
 
     def __init__(self):
-        self._of = defaultdict(AbandonedRights)
+        self._of = defaultdict(AbandonedStartRights)
 
     def __getattr__(self, name):
         return getattr(self._of[_MACHINE.get()], name)

@@ -40,7 +40,7 @@ def _queued(real, queue_of):
 def _undo_waits_last():
     queued = _queued(undo_and_lookup.call_function, lambda function, _: function)
     with (
-        mock.patch.object(UndoSlots, "take", return_value=nullcontext()),
+        mock.patch.object(UndoSlots, "acquire", return_value=nullcontext()),
         mock.patch.object(undo_and_lookup, "call_function", queued),
     ):
         yield

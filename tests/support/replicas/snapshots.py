@@ -28,7 +28,7 @@ class Reader:
 
     def take(self, committed):
         self._unfinished.apply(committed)
-        self._dispatches.take(committed)
+        self._dispatches.apply(committed)
         decision = committed.decision
         if decision.status is not None:
             call = decision.call_id, decision.incarnation

@@ -8,7 +8,7 @@ acts on a token that no decision has released.
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from epochfence.clients.outcomes import Answer, Cancelled, Committed, Compensated, Failed
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Failed, PermitOrOutcome
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision
@@ -85,7 +85,7 @@ class Auditor:
         if call is None or (action, token) not in call.released:
             self._chance.problem(f"{call_id}: {action} under {token}, which no committed decision has released")
 
-    def told(self, answer: Answer) -> None:
+    def told(self, answer: PermitOrOutcome) -> None:
         """A planner was given this answer: it must be so in the committed log."""
         expected = {
             Committed: (CommittedBy.RESULT, Outcome.SUCCESS),

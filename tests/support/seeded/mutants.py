@@ -54,7 +54,7 @@ def _takes_anything(group: Group, member: Member) -> None:
 
 
 async def _runs_at_once(gateway: Any, start: Any, opened: Any) -> bool:
-    gateway._start_task(gateway._beginning.do(start))
+    gateway._start_background_task(gateway._start_writer.submit(start))
     return True
 
 

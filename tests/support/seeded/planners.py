@@ -3,7 +3,7 @@
 import asyncio
 
 from epochfence.clients.function_runner import NoEffect, ToolRun
-from epochfence.clients.outcomes import Answer, Permit, Unknown
+from epochfence.clients.outcomes import Permit, PermitOrOutcome, Unknown
 from epochfence.clients.planner import GATEWAY, Planner, Terms
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -71,7 +71,7 @@ class Person:
             await asyncio.sleep(self._chance.delay_s(_PAUSE_S))
         self._ended.add(plan.call_id)
 
-    async def _go_about(self, planner: Planner, plan: Plan) -> Answer:
+    async def _go_about(self, planner: Planner, plan: Plan) -> PermitOrOutcome:
         match plan.way:
             case "open":
                 answer = await self._open(planner, plan, GATEWAY)
@@ -89,7 +89,7 @@ class Person:
             case _:
                 return await self._call(planner, plan)
 
-    async def _run(self, planner: Planner, plan: Plan) -> Answer:
+    async def _run(self, planner: Planner, plan: Plan) -> PermitOrOutcome:
         """A request may be cancelled at any moment; then it is made again."""
         running = asyncio.ensure_future(
             planner.run(
@@ -108,7 +108,7 @@ class Person:
             await asyncio.wait([running])
         return Unknown(plan.call_id, "the request was cancelled") if running.cancelled() else await running
 
-    async def _call(self, planner: Planner, plan: Plan) -> Answer:
+    async def _call(self, planner: Planner, plan: Plan) -> PermitOrOutcome:
         return await planner.call(
             plan.tool,
             b"arguments",
@@ -118,7 +118,7 @@ class Person:
             terms=plan.terms,
         )
 
-    async def _open(self, planner: Planner, plan: Plan, runner: str) -> Answer:
+    async def _open(self, planner: Planner, plan: Plan, runner: str) -> PermitOrOutcome:
         return await planner.open(
             plan.tool,
             b"arguments",
@@ -133,7 +133,7 @@ class Person:
         await asyncio.sleep(after_s)
         self._auditor.told(await planner.cancel(plan.call_id))
 
-    async def _step_by_step(self, planner: Planner, plan: Plan) -> Answer:
+    async def _step_by_step(self, planner: Planner, plan: Plan) -> PermitOrOutcome:
         """It runs the tool itself, once, and says what it knows. What stands open already is only fenced."""
         permit = await self._open(planner, plan, self._name)
         if not isinstance(permit, Permit):
@@ -162,7 +162,7 @@ class Person:
         except Exception:  # noqa: BLE001 - a tool may raise anything
             return await planner.give_up(permit)
 
-    async def _fence(self, planner: Planner, permit: Permit) -> Answer:
+    async def _fence(self, planner: Planner, permit: Permit) -> PermitOrOutcome:
         """With REPLAY it will not run the next epoch: it waits for the end of that."""
         answer = await planner.timeout(permit)
         return await planner.wait(answer) if isinstance(answer, Permit) else answer

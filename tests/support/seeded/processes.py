@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
-from epochfence.clients.call_state import AbandonedRights
+from epochfence.clients.call_state import AbandonedStartRights
 from epochfence.testing import VirtualTimeLoop
 from epochfence.testing.virtual_time import NothingWillComeError
 from tests.support.seeded.chance import Chance
@@ -48,15 +48,15 @@ class LeftInProcesses:
     """Each process knows only what it has left itself, and takes that with it when it dies."""
 
     def __init__(self) -> None:
-        self._of: dict[Process | None, AbandonedRights] = defaultdict(AbandonedRights)
+        self._of: dict[Process | None, AbandonedStartRights] = defaultdict(AbandonedStartRights)
 
     def leave(self, event_ids: Iterable[str]) -> None:
         """See AbandonedRights."""
-        self._of[_WHOSE.get()].leave(event_ids)
+        self._of[_WHOSE.get()].add(event_ids)
 
     def take(self, event_id: str) -> bool:
         """See AbandonedRights."""
-        return self._of[_WHOSE.get()].take(event_id)
+        return self._of[_WHOSE.get()].claim(event_id)
 
 
 class SeededLoop(VirtualTimeLoop):

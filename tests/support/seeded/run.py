@@ -66,7 +66,7 @@ def run_seed(seed: int, kind: type[SeededCluster] = SeededCluster, ledgers: bool
     with (
         _silence(),
         mock.patch.object(uuid, "uuid4", draw),
-        mock.patch.object(dispatch_loop, "SAVE_EVERY_S", chance.dice.choice((2.0, 10.0))),
+        mock.patch.object(dispatch_loop, "SAVE_INTERVAL_S", chance.dice.choice((2.0, 10.0))),
         isolated_runner(lambda: SeededLoop(chance), ids, LeftInProcesses()) as runner,
     ):
         cluster = runner.run(_Scene(chance, kind, judged_twice=seed % _JUDGED_TWICE == 0, ledgers=ledgers).play())

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.clients import Planner
-from epochfence.clients.function_runner import call_function, in_thread_of
+from epochfence.clients.function_runner import call_function, run_in_owner_thread
 from epochfence.system import bulkhead
 from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import Shop
@@ -134,8 +134,8 @@ async def test_a_function_that_has_waited_for_its_thread_is_checked(shop):
         raise LookupError
 
     with Stall() as stall:
-        first = asyncio.create_task(in_thread_of("tool", lambda: stall.request(1)))
-        second = asyncio.create_task(in_thread_of("tool", lambda: stall.request(2), is_closed))
+        first = asyncio.create_task(run_in_owner_thread("tool", lambda: stall.request(1)))
+        second = asyncio.create_task(run_in_owner_thread("tool", lambda: stall.request(2), is_closed))
         await stall.until_entered()
         first.cancel()
     with pytest.raises(LookupError):

@@ -188,14 +188,14 @@ async def test_two_fences_of_an_agent_give_each_series_once(shop):
 
 
 def test_an_outage_is_logged_at_its_start_at_intervals_and_at_its_end(lines, monkeypatch):
-    failures = outage.Outage()
+    failures = outage.OutageTracker()
     for second in range(70):
         monkeypatch.setattr(outage.time, "monotonic", lambda second=second: second)
-        failures.note_failure("reading", "refused")
-        failures.note_failure("writing", "reset")
-    failures.note_success("reading")
+        failures.record_failure("reading", "refused")
+        failures.record_failure("writing", "reset")
+    failures.record_success("reading")
     assert failures.reason == "reset"
-    failures.note_success("writing")
+    failures.record_success("writing")
     monkeypatch.undo()
     still = ["ERROR the log is still unavailable"] * 2
     assert lines() == ["WARNING the log is unavailable", *still, "WARNING the log is available again"]

@@ -13,7 +13,7 @@ import pytest
 from starlette.exceptions import HTTPException
 
 from epochfence.agents.values.stored_errors import deserialize_error, format_error_for_model, serialize_error
-from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
+from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
@@ -123,8 +123,11 @@ def test_a_hand_written_client_keeps_its_refusals():
 
     for error in (ClientError(400), BadRequestError(httpx.Response(400))):
         assert is_refusal(error)
-        assert verdict_of(error, is_declared=False) is AttemptVerdict.IN_DOUBT
-        assert verdict_of(error, is_declared=True, follows_doubt=True, trusts_own_status=True) is AttemptVerdict.REFUSED
+        assert classify_attempt(error, is_declared_no_effect=False) is AttemptVerdict.IN_DOUBT
+        assert (
+            classify_attempt(error, is_declared_no_effect=True, earlier_in_doubt=True, trusts_own_status=True)
+            is AttemptVerdict.REFUSED
+        )
 
 
 def test_an_accident_while_a_lost_request_is_handled_is_not_deliberate():
@@ -176,7 +179,7 @@ def test_the_status_of_the_authors_own_error_counts_only_without_a_known_cause()
     ],
 )
 def test_each_advice_has_its_condition(declared, error, advice, caplog):
-    NoEffectDeclaration("tool", declared).advise_on(error)
+    NoEffectDeclaration("tool", declared).suggest_declaration(error)
     assert advice in caplog.text
     assert ("no_effect=is_refusal" in caplog.text) == ("no_effect=is_refusal" in advice)
 

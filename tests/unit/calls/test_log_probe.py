@@ -9,7 +9,7 @@ import pytest
 
 from epochfence.calls.monitoring import log_probe
 from epochfence.clients.connections.interface import LogConnection
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import AccessError, ClusterError
 from tests.support.logs.scripted_calls import (
     HANGS,
@@ -26,7 +26,7 @@ AWAY = Reply(error=lambda: ClusterError("away"))
 @pytest.fixture(autouse=True)
 def permission_check(monkeypatch):
     monkeypatch.setattr(log_probe, "time", SimpleNamespace(monotonic=now))
-    monkeypatch.setattr(log_probe, "require_right_to_write", check := AsyncMock())
+    monkeypatch.setattr(log_probe, "require_write_access", check := AsyncMock())
     return check
 
 
@@ -39,7 +39,7 @@ async def probing(*replies, connection=None):
     try:
         yield probe
     finally:
-        await end_tasks([task])
+        await cancel_and_wait([task])
 
 
 async def has_problem_at(probe, seconds):

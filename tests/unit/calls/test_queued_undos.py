@@ -136,7 +136,7 @@ def full_pools(monkeypatch):
     released = threading.Event()
     pool = ThreadPool(1, "epochfence-full")
     pool.submit(released.wait)
-    monkeypatch.setattr(function_runner._threads, "pool", pool)
+    monkeypatch.setattr(function_runner._tool_threads, "pool", pool)
     yield
     released.set()
 
@@ -168,10 +168,10 @@ def test_hung_threads_make_the_next_undo_wait_before_its_slot(monkeypatch):
     monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 2)
 
     async def main():
-        slots, released, entered = UndoSlots(at_once=1), threading.Event(), []
+        slots, released, entered = UndoSlots(concurrency=1), threading.Event(), []
 
         async def undo():
-            async with slots.take():
+            async with slots.acquire():
                 entered.append(released.is_set())
                 await call_function(released.wait, 60)
 

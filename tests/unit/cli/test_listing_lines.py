@@ -19,7 +19,7 @@ from epochfence.cli._lines import (
 )
 from epochfence.cli._print_table import build_call_row, format_totals
 from epochfence.cli.decisions import build_decision_row, format_decision_warnings
-from epochfence.clients.reading.epoch_table import CallInTable, Standing
+from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Orphans, Outcome, Reason, Status, Verdict
@@ -95,7 +95,7 @@ def test_no_control_character_is_in_a_line(verdict: Verdict, reason: Reason) -> 
 
 def test_a_line_of_the_table() -> None:
     log = Log(call(), timeout(1), compensation(2))
-    assert line(build_call_row(CallInTable(0, log.record))) == (
+    assert line(build_call_row(LocatedCall(0, log.record))) == (
         "  0      3 7                         2 COMMITTED     2 COMPENSATION OK           undone         reserve"
     )
 
@@ -111,7 +111,7 @@ def test_alarms_stand_in_words_in_the_table() -> None:
         committed_outcome=Outcome.OK,
     )
     for changes, alarm in (({"unsettled": True}, "UNSETTLED"), ({"status": Status.ESCALATED}, "ESCALATED")):
-        shown = line(build_call_row(CallInTable(99, dataclasses.replace(record, **changes))))
+        shown = line(build_call_row(LocatedCall(99, dataclasses.replace(record, **changes))))
         assert alarm in shown.split()
         assert shown.isprintable()
 
@@ -120,7 +120,7 @@ def test_an_id_is_never_cut() -> None:
     call_id = "step/conversation%2042/1/" + "x" * 60
     log = Log(call(call_id=call_id), timeout(1, call_id=call_id))
     rows = [
-        build_call_row(CallInTable(0, log.partition.calls[call_id])),
+        build_call_row(LocatedCall(0, log.partition.calls[call_id])),
         build_decision_row(CommittedDecision(log.decisions[1], 0, 0, 0)),
     ]
     for cells in rows:
@@ -133,9 +133,9 @@ def test_an_id_is_never_cut() -> None:
 def test_the_table_in_numbers() -> None:
     standings = Counter(
         {
-            Standing(Status.COMMITTED, False): 1_200,
-            Standing(Status.COMMITTED, True): 2,
-            Standing(Status.ESCALATED, True): 1,
+            StatusKey(Status.COMMITTED, False): 1_200,
+            StatusKey(Status.COMMITTED, True): 2,
+            StatusKey(Status.ESCALATED, True): 1,
         }
     )
     assert format_totals(standings, ["0: 7", "1: nothing decided"]) == [
@@ -168,7 +168,7 @@ def test_on_a_narrow_terminal_a_row_takes_several_lines_and_nothing_is_lost(room
     log.say(compensation(2, call_id=call_id))
     log.say(result(1, call_id=call_id))
     rows = [build_decision_row(CommittedDecision(decision, 0, 0, 0)) for decision in log.decisions]
-    rows.append(build_call_row(CallInTable(0, log.partition.calls[call_id])))
+    rows.append(build_call_row(LocatedCall(0, log.partition.calls[call_id])))
     for cells in rows:
         lines = [text.plain for text in format_stacked_row(cells, room)]
         assert all(cell_len(line) <= room for line in lines)

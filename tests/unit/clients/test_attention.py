@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotCompensated, Planner, Terms
-from epochfence.clients.attention import story_up_to, with_all_clear
+from epochfence.clients.attention import fetch_summary, with_all_clear
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.remarks import Why
@@ -148,7 +148,7 @@ def test_the_errors_of_a_tool_and_of_its_undo_are_on_record_unless_switched_off(
             outcome = await planner.run(tool, call_id="7", terms=Terms(max_epochs=2))
             assert outcome.reason == "error: OSError"  # a model may read this
             await planner.settled("7", LONG_MS)
-            story = await story_up_to(connection, cluster.decisions("7")[-1])
+            story = await fetch_summary(connection, cluster.decisions("7")[-1])
             assert (story.tool_error, story.undo_error) == errors
 
     run(scene())
@@ -178,7 +178,7 @@ def test_a_kept_effect_is_not_undone_and_no_reader_takes_it_for_undone(late):
             assert isinstance(outcome, Kept)
             assert isinstance(outcome, Escalated)
             assert not isinstance(outcome, Compensated)
-            story = await story_up_to(connection, cluster.decisions("7")[-1])
+            story = await fetch_summary(connection, cluster.decisions("7")[-1])
             assert (story.state, story.resolved_by, story.note) == (State.KEPT, "ada", "it was delivered")
             assert [state_of_record(record) for record in cluster.records()] == [State.KEPT]
             assert await Operator(connection, "ada").standing() == []

@@ -19,7 +19,7 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel, RootModel
 
-from epochfence.clients.bodies import NoBodyError, as_bytes, as_payload, refuse_without_body
+from epochfence.clients.bodies import NoBodyError, as_bytes, as_payload, require_serializable_return
 from epochfence.errors import UsageError
 
 
@@ -174,7 +174,7 @@ class Tool:
 )
 def test_a_function_whose_answer_could_never_be_sent_is_refused(function: Callable[..., Any], why: str) -> None:
     with pytest.raises(UsageError, match=f"the tool .*{why}"):
-        refuse_without_body(function, "the tool")
+        require_serializable_return(function, "the tool")
 
 
 def seats(run: Any) -> dict[str, Seat] | None: ...
@@ -191,7 +191,7 @@ def encodes(run: Any) -> bytes:
 
 @pytest.mark.parametrize("function", [seats, booking, undeclared, answers, unknown, encodes, len, lambda run: b""])
 def test_a_function_that_may_have_an_answer_is_not(function: Callable[..., Any]) -> None:
-    refuse_without_body(function, "the tool")
+    require_serializable_return(function, "the tool")
 
 
 def test_the_set_of_a_root_model_has_the_same_order_in_each_process() -> None:
@@ -207,14 +207,14 @@ def test_a_set_under_a_key_that_is_no_text_has_the_same_order_in_each_process() 
 def test_a_function_is_checked_again_when_the_type_of_its_answer_exists(monkeypatch: pytest.MonkeyPatch) -> None:
     def early(run: Any) -> "Later": ...  # type: ignore[name-defined]  # noqa: F821
 
-    refuse_without_body(early, "the tool")
+    require_serializable_return(early, "the tool")
     monkeypatch.setitem(globals(), "Later", Socket)
     with pytest.raises(UsageError, match="returns Socket"):
-        refuse_without_body(early, "the tool")
+        require_serializable_return(early, "the tool")
 
 
 def test_an_unknown_type_of_a_parameter_does_not_hide_the_answer() -> None:
     def tool(run: "NotThere") -> "Socket": ...  # type: ignore[name-defined]  # noqa: F821
 
     with pytest.raises(UsageError, match="returns Socket"):
-        refuse_without_body(tool, "the tool")
+        require_serializable_return(tool, "the tool")

@@ -158,7 +158,7 @@ def test_a_handler_that_fails_undoes_its_transaction_and_the_next_try_begins_the
 
 
 def test_many_decisions_are_several_transactions(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epochfence.clients.reading.decision_reader.BATCH_MAX", 7)
+    monkeypatch.setattr("epochfence.clients.reading.decision_reader.MAX_BATCH_SIZE", 7)
 
     async def scene() -> None:
         async with MemoryCluster(partitions=1).connect() as connection, Planner(connection) as planner:
@@ -180,7 +180,7 @@ def test_many_decisions_are_several_transactions(engine: Engine, monkeypatch: py
 
 
 def test_two_that_apply_at_once_apply_each_decision_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epochfence.clients.reading.decision_reader.BATCH_MAX", 3)
+    monkeypatch.setattr("epochfence.clients.reading.decision_reader.MAX_BATCH_SIZE", 3)
 
     async def scene() -> None:
         async with MemoryCluster().connect() as connection, Planner(connection) as planner:

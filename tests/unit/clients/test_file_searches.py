@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
-from epochfence.clients.connections.file_searches import Searches
+from epochfence.clients.connections.file_searches import SearchQueue
 from epochfence.errors import LogError
 
 
@@ -22,8 +22,8 @@ class File:
 
 def test_many_searches_share_one_reader_and_few_openings():
     async def main():
-        searches = Searches(file.look)
-        return await asyncio.gather(*(searches.find((0, "decisions", -n), lambda _, n=n: n) for n in range(640)))
+        searches = SearchQueue(file.look)
+        return await asyncio.gather(*(searches.submit((0, "decisions", -n), lambda _, n=n: n) for n in range(640)))
 
     file = File()
     assert (asyncio.run(main()), file.most_readers, file.openings) == (list(range(640)), 1, 10)
@@ -34,8 +34,8 @@ def test_a_search_without_a_caller_does_not_run_and_an_error_reaches_only_its_ca
         raise LogError("damaged")
 
     async def main():
-        searches = Searches(File().look)
-        tasks = [asyncio.create_task(searches.find((0, "", 0), ask)) for ask in (ran.append, damaged, lambda _: 7)]
+        searches = SearchQueue(File().look)
+        tasks = [asyncio.create_task(searches.submit((0, "", 0), ask)) for ask in (ran.append, damaged, lambda _: 7)]
         await asyncio.sleep(0)
         tasks[0].cancel()
         return await asyncio.gather(*tasks, return_exceptions=True)

@@ -261,7 +261,9 @@ def test_the_deadline_counts_from_the_decision() -> None:
 
 
 def test_arguments_that_are_too_much_to_hold_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epochfence.clients.dispatch_loop.OpenDispatches", partial(OpenDispatches, held_max_bytes=100))
+    monkeypatch.setattr(
+        "epochfence.clients.dispatch_loop.OpenDispatches", partial(OpenDispatches, max_cached_bytes=100)
+    )
 
     async def scene() -> None:
         cluster, tool = MemoryCluster(), Tool()

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from epochfence.clients.journal.grouped import Grouped
+from epochfence.clients.journal.grouped import BatchWriter
 
 
 def test_it_can_be_closed_when_its_writing_was_cancelled_before_it_began() -> None:
@@ -11,14 +11,14 @@ def test_it_can_be_closed_when_its_writing_was_cancelled_before_it_began() -> No
         def write(items: Sequence[int]) -> Sequence[int]:
             return items
 
-        grouped: Grouped[int, int] = Grouped(write)
-        waiting = asyncio.ensure_future(grouped.do(1))
+        grouped: BatchWriter[int, int] = BatchWriter(write)
+        waiting = asyncio.ensure_future(grouped.submit(1))
         await asyncio.sleep(0)  # it was given to a task that has not begun
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
         async with asyncio.timeout(5):
             await grouped.close()
-            assert await grouped.do(2) == 2
+            assert await grouped.submit(2) == 2
 
     asyncio.run(scene())

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.clients.ledgers import Ledgers, LedgersUnavailableError, name_in_log
+from epochfence.clients.ledgers import Ledgers, LedgersUnavailableError, to_stored_name
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.errors import ClusterError, UsageError
 from epochfence.protocol.admission import Parameters
@@ -122,6 +122,6 @@ def test_a_wrong_argument_is_refused_before_anything_is_sent(wrong):
 
 def test_a_long_name_keeps_its_beginning_and_no_name_can_imitate_it():
     long = "conversation/" + "x" * 1_000
-    assert name_in_log("conversation/7") == "conversation/7"
-    assert name_in_log(long).startswith("conversation/xxx")
-    assert name_in_log(name_in_log(long)) != name_in_log(long)
+    assert to_stored_name("conversation/7") == "conversation/7"
+    assert to_stored_name(long).startswith("conversation/xxx")
+    assert to_stored_name(to_stored_name(long)) != to_stored_name(long)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun
-from epochfence.clients.call_state import ABANDONED
+from epochfence.clients.call_state import ABANDONED_START_RIGHTS
 from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Compensating, Failed, Permit, Unknown
 from epochfence.protocol.vocabulary import Outcome, Policy
 from epochfence.system import bulkhead
@@ -40,7 +40,7 @@ class Tool:
 @asynccontextmanager
 async def a_process(cluster: MemoryCluster, name: str = "agent") -> AsyncIterator[Planner]:
     """Another process of the same agent: it remembers nothing of what others have sent."""
-    ABANDONED.clear()
+    ABANDONED_START_RIGHTS.clear()
     async with cluster.connect() as connection, Planner(connection, name) as planner:
         yield planner
 

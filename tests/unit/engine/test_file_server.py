@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from epochfence.clients.connections.file import encoded
+from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import server as server_module
 from epochfence.engine.file.decider import Decider
@@ -26,7 +26,7 @@ HOUR_MS = 3_600_000
 
 def said(number: int, **fields: Any) -> EventToAppend:
     event = call(occurred_at_ms=decider_module.wall_clock_ms(), **fields)
-    return EventToAppend(number, INPUT_TOPICS.index("tool-calls"), *encoded(event, PREFIX))
+    return EventToAppend(number, INPUT_TOPICS.index("tool-calls"), *encode_record(event, PREFIX))
 
 
 @pytest.fixture

@@ -49,7 +49,7 @@ def test_a_publisher_that_keeps_up_with_steady_traffic_has_a_short_lag(status, c
 
 
 def test_decisions_that_are_read_lag_until_their_outcomes_are_written(status, clock):
-    status.note_failure("no WRITE")
+    status.record_failure("no WRITE")
     status.note_start("decisions", {0: 3})
     clock.now_s = 200
     status.note_ends({0: 3})
@@ -120,7 +120,7 @@ def test_lag_is_the_real_delay_of_a_publisher_that_stays_behind(status, clock):
 
 
 def test_lag_grows_after_a_failure_until_it_has_caught_up(status, clock):
-    status.note_failure("down")
+    status.record_failure("down")
     status.note_published({0: 5}, is_caught_up=False)
     clock.now_s = 20
     status.note_ends({0: 5})

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from epochfence.agents.values.stored_errors import format_refusal
 from epochfence.calls.advice.rules import ErrorSummary
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.messages import is_withheld, message_of
+from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.protocol.conventions.remarks import bounded
 from epochfence.text.secret_masking import without_credentials
 
@@ -25,7 +25,7 @@ def summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_me
         first = first.exceptions[0]
     message = format_refusal(first)
     if not message and logs_messages and not is_withheld(error):
-        message = message_of(first)
+        message = safe_str(first)
     if not message and (response := classify(first).response) is not None:
         message = f"status {response.status}"
     return ErrorSummary(type(first).__name__, bounded(without_credentials(mask(message))))

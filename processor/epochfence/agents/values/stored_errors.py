@@ -22,12 +22,17 @@ from epochfence.agents.values.error_masking import Mask, TextPolicy, collect_sec
 from epochfence.agents.values.serialization import Shape, needs_annotation, pack_value, unpack_value
 from epochfence.agents.values.stored_responses import StoredMapping, restore_response, serialize_response
 from epochfence.clients.bodies import NoBodyError, as_bytes
-from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author
+from epochfence.clients.tool_errors.authorship import is_raised_by_user, is_user_class
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.declaration import ErrorTest
-from epochfence.clients.tool_errors.messages import is_withheld, may_repeat_unlogged_value, message_of, reason_of
-from epochfence.clients.tool_errors.responses import http_response_of
-from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
+from epochfence.clients.tool_errors.declaration import ErrorMatcher
+from epochfence.clients.tool_errors.messages import (
+    format_refusal_reason,
+    is_withheld,
+    may_leak_unlogged_value,
+    safe_str,
+)
+from epochfence.clients.tool_errors.responses import extract_http_response
+from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 from epochfence.text.secret_masking import without_credentials
 
 _OS_ERROR_FIELDS = ("errno", "strerror", "filename")
@@ -36,7 +41,7 @@ _MAX_FIELD_BYTES = 16_384
 
 
 def serialize_error(
-    error: BaseException, declared: tuple[ErrorTest, ...], *, logs_messages: bool = True, clients: Iterable[Any] = ()
+    error: BaseException, declared: tuple[ErrorMatcher, ...], *, logs_messages: bool = True, clients: Iterable[Any] = ()
 ) -> dict[str, Any]:
     """Convert an exception to JSON.
 
@@ -48,10 +53,10 @@ def serialize_error(
     )
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
     is_backend_error = _is_backend_error(error)
-    if may_repeat_unlogged_value(error) or (is_backend_error and not logs_messages):
+    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
         return stored | _serialize_status_only(error)
 
-    response = http_response_of(error)
+    response = extract_http_response(error)
     mask = Mask(headers=None if response is None else response.headers)
     if is_withheld(error):
         mask = replace(mask, fragments=collect_secret_fragments(clients), text_policy=_choose_text_policy(error))
@@ -63,26 +68,26 @@ def serialize_error(
 
 def format_error_for_model(error: BaseException) -> str:
     """Return the tool author's own message, or the reason extracted from a library's exception."""
-    message = message_of(error)[:_MAX_FIELD_BYTES]
+    message = safe_str(error)[:_MAX_FIELD_BYTES]
     if not _is_backend_error(error):
         return message
-    if error.__cause__ is None or not is_raised_by_author(error):
-        return reason_of(error)
-    if classify(error).has_reason:
-        return f"{without_credentials(message)} ({reason_of(error.__cause__)})"
+    if error.__cause__ is None or not is_raised_by_user(error):
+        return format_refusal_reason(error)
+    if classify(error).is_last_request_refused:
+        return f"{without_credentials(message)} ({format_refusal_reason(error.__cause__)})"
     return without_credentials(message)
 
 
 def format_refusal(error: BaseException | None) -> str:
     """Return the backend's reason for refusing a request, or "" if the error is not a refusal."""
-    return format_error_for_model(error) if error is not None and classify(error).has_reason else ""
+    return format_error_for_model(error) if error is not None and classify(error).is_last_request_refused else ""
 
 
 def _is_backend_error(error: BaseException) -> bool:
     """Return whether this is a library's exception class that describes a failed request."""
     kind, response = classify(error)
     is_request_error = response is not None or kind is not ErrorKind.UNKNOWN
-    return is_request_error and not is_authors_class(type(error))
+    return is_request_error and not is_user_class(type(error))
 
 
 def _choose_text_policy(error: BaseException) -> TextPolicy:
@@ -91,18 +96,22 @@ def _choose_text_policy(error: BaseException) -> TextPolicy:
     Fields set by the tool's author are trusted. A backend may echo anything, so only its codes are logged. Built-in
     exceptions have just a free-form message, which is reduced to ordinary words.
     """
-    if is_authors_class(type(error)):
+    if is_user_class(type(error)):
         return "all"
-    if not is_raised_by_author(error) or http_response_of(error) is not None:
+    if not is_raised_by_user(error) or extract_http_response(error) is not None:
         return "codes"
-    return "words" if package_of(type(error)) == "builtins" else "all"
+    return "words" if get_top_package(type(error)) == "builtins" else "all"
 
 
 def _serialize_class(error: BaseException) -> dict[str, Any]:
     """Record the class and its bases. botocore creates classes lazily, so another process may have only the bases."""
     cls = type(error)
     names: dict[str, Any] = {"class": cls.__qualname__, "module": cls.__module__}
-    bases = [[base.__module__, base.__qualname__] for base in cls.__mro__[1:] if package_of(base) == package_of(cls)]
+    bases = [
+        [base.__module__, base.__qualname__]
+        for base in cls.__mro__[1:]
+        if get_top_package(base) == get_top_package(cls)
+    ]
     if bases and _is_backend_error(error):
         names["bases"] = bases
     return names
@@ -139,7 +148,7 @@ def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages:
                 nested_mask = replace(mask, text_policy="codes" if is_withheld(error) else "all")
                 nested = _serialize_class(value) | _serialize_simple_fields(value, nested_mask)
                 objects[name] = {"error": nested | {"response": serialize_response(value, nested_mask)}}
-        elif "stripe.StripeObject" in class_names(value):
+        elif "stripe.StripeObject" in get_mro_names(value):
             if record := _try_pack(value.to_dict(), mask):
                 objects[name] = {"record": record[0]}
         elif (packed_value := _try_pack(value, None)) and needs_annotation(packed_value[1]):
@@ -167,18 +176,20 @@ def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = Fa
 # ---- deserialization -------------------------------------------------------------------------------------------------
 
 
-def deserialize_error(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> BaseException | None:
+def deserialize_error(stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]) -> BaseException | None:
     """Restore a logged exception. Return None if its class is no longer declared or loaded."""
     for cls in _iter_candidate_classes(stored, declared):
         with suppress(Exception):  # the class needs an object that the log does not have
             error = _instantiate(cls, stored)
-            if is_authors_class(cls) or _is_printable(error):
+            if is_user_class(cls) or _is_printable(error):
                 return error
             return _instantiate(_get_printable_subclass(cls), stored)
     return None
 
 
-def _iter_candidate_classes(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Iterator[type[BaseException]]:
+def _iter_candidate_classes(
+    stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]
+) -> Iterator[type[BaseException]]:
     """Yield the classes to try, best match first. Names from the log are never imported."""
     bases = [matcher for matcher in declared if isinstance(matcher, type) and matcher.__name__ == stored.get("error")]
     subclasses = dict.fromkeys(cls for base in bases for cls in _iter_subclasses(base))

@@ -15,8 +15,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from epochfence.agents.values.error_masking import Mask, filter_safe_headers, get_attributes
-from epochfence.clients.tool_errors.responses import http_response_of, status_in, text_at, values_at
-from epochfence.clients.tool_errors.table import class_names, package_of
+from epochfence.clients.tool_errors.responses import extract_http_response, find_status, find_text, iter_attributes
+from epochfence.clients.tool_errors.table import get_mro_names, get_top_package
 
 _MAX_BODY_LENGTH = 16_384
 
@@ -63,20 +63,24 @@ class StoredResponse(StoredMapping):
 
 def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
     """Return the error's response as JSON, if it has one. Without a mask, omit the reason, headers and body."""
-    summary = http_response_of(error)
+    summary = extract_http_response(error)
     attributes = get_attributes(error)
-    field = next((name for name in ("response", "resp") if status_in(attributes.get(name))), "")
+    field = next((name for name in ("response", "resp") if find_status(attributes.get(name))), "")
     response = attributes.get(field)
     if summary is None and response is None:
         return None
-    stored: dict[str, Any] = {"field": field, "library": package_of(type(response)), "status": status_in(response)}
+    stored: dict[str, Any] = {
+        "field": field,
+        "library": get_top_package(type(response)),
+        "status": find_status(response),
+    }
     stored |= {"method": "", "grpc": "", "reason": "", "headers": {}, "body": ""}
     if summary is not None:
         stored |= {"status": stored["status"] or summary.status, "method": summary.method, "grpc": summary.grpc_code}
     if mask is None:
         return stored
     with suppress(Exception):  # such as a streamed body that was not read
-        stored["reason"] = mask.apply(text_at(response, "reason"))
+        stored["reason"] = mask.apply(find_text(response, "reason"))
         stored["headers"] = mask.apply(filter_safe_headers(mask.headers or getattr(response, "headers", {})))
         body = _read_body(response) or ("" if summary is None else summary.read_body())
         if len(body) <= _MAX_BODY_LENGTH:
@@ -85,13 +89,13 @@ def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any
 
 
 def _read_body(response: object) -> str:
-    parsed = next(values_at(response, "data"), None)
-    return json.dumps(parsed) if isinstance(parsed, Mapping) else text_at(response, "text")
+    parsed = next(iter_attributes(response, "data"), None)
+    return json.dumps(parsed) if isinstance(parsed, Mapping) else find_text(response, "text")
 
 
 def restore_response(error: Any, stored: dict[str, Any]) -> None:
     """Attach the response to a restored exception, where its library would put it."""
-    names = class_names(error)
+    names = get_mro_names(error)
     if stored["grpc"]:
         _restore_grpc(error, stored)
     elif "urllib.HTTPError" in names:
@@ -143,7 +147,7 @@ def _restore_grpc(error: Any, stored: dict[str, Any]) -> None:
     """Restore a gRPC status. The sync client's errors have no public constructor, so set their private state."""
     grpc = sys.modules["grpc"]
     code = grpc.StatusCode[stored["grpc"]]
-    if "grpc.AioRpcError" in class_names(error):
+    if "grpc.AioRpcError" in get_mro_names(error):
         grpc.aio.AioRpcError.__init__(error, code, grpc.aio.Metadata(), grpc.aio.Metadata(), stored["body"])
     else:
         error._state = grpc._channel._RPCState((), (), (), code, stored["body"])

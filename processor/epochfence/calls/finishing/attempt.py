@@ -21,10 +21,16 @@ from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import RunEvent, RunningCall, build_lookup_effect
 from epochfence.clients import tracing
-from epochfence.clients.attempt_verdict import AttemptVerdict, may_be_lagging_read, may_show_later, verdict_of
+from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt, may_appear_later, may_be_lagging_read
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.function_runner import NoEffect, end_of, records_messages, warn_of_outcome, with_message
+from epochfence.clients.function_runner import (
+    NoEffect,
+    append_error_detail,
+    run_and_capture,
+    should_record_messages,
+    warn_unknown_outcome,
+)
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
@@ -108,7 +114,7 @@ class FinishingAttempt:
     async def _run_tool(self, caller: WaitingCaller) -> tuple[bytes | None, BaseException | None, FailureAction]:
         """Return (result, error, next action). Rate limits and read lag are waited out under the same lease."""
         while True:
-            result, error = await end_of(self._request.execute, self._running)
+            result, error = await run_and_capture(self._request.execute, self._running)
             if error is None:
                 return result, None, FailureAction.CONTINUE
             failure = self._record_failure(error, caller)
@@ -137,7 +143,7 @@ class FinishingAttempt:
                 tool,
                 build_lookup_effect(self._running, self._before_state, self._request.labels),
                 deadline_s=asyncio.get_running_loop().time() + (tool.timeout_ms + tool.settle_ms) / 1000,
-                may_appear_later=should_poll and may_show_later(error, follows_doubt=False),
+                may_appear_later=should_poll and may_appear_later(error, earlier_in_doubt=False),
                 should_continue=lambda: should_poll and not self._running.run.rejects_nested_calls,
             )
         return None
@@ -154,10 +160,10 @@ class FinishingAttempt:
         self._settled_ms = self._settled_ms or now_ms + self._call.tool.settle_ms
         can_repeat = self._call.tool.idempotent and now_ms < self._settled_ms and caller.can_wait_ms(delay_ms)
         return FailedAttempt(
-            verdict_of(
+            classify_attempt(
                 error,
-                is_declared=isinstance(error, NoEffect),
-                follows_doubt=self._may_have_prior_effect,
+                is_declared_no_effect=isinstance(error, NoEffect),
+                earlier_in_doubt=self._may_have_prior_effect,
                 trusts_own_status=self._call.tool.trusts_own_status,
             ),
             is_retry=self._is_retry,
@@ -179,8 +185,10 @@ class FinishingAttempt:
             return False
 
     def _log_and_format_error(self, error: BaseException) -> str:
-        reason = warn_of_outcome("a tool", self._running.tool, self._running.call_id, error)
-        return with_message(reason, error, messages=records_messages(self._call.call_log.connection))
+        reason = warn_unknown_outcome("a tool", self._running.tool, self._running.call_id, error)
+        return append_error_detail(
+            reason, error, include_messages=should_record_messages(self._call.call_log.connection)
+        )
 
     async def _report_result(self, result: bytes) -> None:
         """Send the result. If the call was in doubt, tag it with how it was recovered."""
@@ -241,7 +249,7 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     try:
         await retry(partial(roll_back_nested_calls, services, running.run, refusal))
     except InnerCallsStandError as error:
-        await call.send_unknown(warn_of_outcome("a tool", running.tool, running.call_id, error))
+        await call.send_unknown(warn_unknown_outcome("a tool", running.tool, running.call_id, error))
         return
     running.run.apply(RunEvent.REFUSED)
     await call.send_refusal(refusal.payload)

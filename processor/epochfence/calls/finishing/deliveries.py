@@ -26,7 +26,7 @@ from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attem
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
@@ -124,7 +124,7 @@ class DeliveryTracker:
         finally:
             if self._write_tasks:
                 await asyncio.wait(self._write_tasks, timeout=_FLUSH_TIMEOUT_S)
-            await end_tasks([*self._write_tasks, *self._watch_tasks.values()])
+            await cancel_and_wait([*self._write_tasks, *self._watch_tasks.values()])
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.round_trip import ask, new_id
+from epochfence.clients.round_trip import new_id, submit_event
 from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
@@ -106,7 +106,9 @@ class OpenedCall:
         now_ms = call_log.connection.now_ms()
         event = Result(new_id(reason), call_id, 1, incarnation, execution_id, outcome, payload, call_log.source, now_ms)
         with call_log.connection.watch(call_id) as watch:
-            committed = await retry(partial(ask, call_log.connection, watch, event, call_log.answer_timeout_ms))
+            committed = await retry(
+                partial(submit_event, call_log.connection, watch, event, call_log.answer_timeout_ms)
+            )
         return committed.decision
 
 

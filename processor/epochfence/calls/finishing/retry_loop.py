@@ -30,8 +30,8 @@ from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, bui
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Permit, UnderWay
-from epochfence.clients.planner_call import next_now
-from epochfence.clients.round_trip import new_id, question
+from epochfence.clients.planner_call import poll_decision
+from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import FinishedBy
@@ -115,8 +115,8 @@ class RetryLoop:
         if refusal is not None:
             await report_refusal(self._services, self._call, self._build_running_call(1), refusal)
         call_log = self._call.call_log
-        query = question(self.run.call_id, call_log.source, call_log.connection.now_ms())
-        return await self.wait(require_known(await self._history.ask(query, call_log.answer_timeout_ms)))
+        query = build_state_query(self.run.call_id, call_log.source, call_log.connection.now_ms())
+        return await self.wait(require_known(await self._history.submit(query, call_log.answer_timeout_ms)))
 
     def stop_retrying(self) -> None:
         """Start no more attempts, because the caller was cancelled. The call itself continues."""
@@ -225,7 +225,7 @@ class RetryLoop:
         return self._loop.time() + (at_ms - self._call.call_log.now_ms() + 1) / 1000
 
     async def _apply_pending_decisions(self, state: CallState) -> CallState:
-        while (committed := next_now(self._history)) is not None:
+        while (committed := poll_decision(self._history)) is not None:
             state = await self._apply_decision(state, committed)
         return state
 
@@ -241,7 +241,7 @@ class RetryLoop:
             return state
         self._is_cancelled |= is_cancellation(decision)
         self._has_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
-        return require_known(await self._history.standing(committed))
+        return require_known(await self._history.resolve_state(committed))
 
     async def _load_inputs(self, state: CallState) -> FinishingInputs:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
@@ -364,12 +364,14 @@ class RetryLoop:
         if isinstance(state, Permit) and self._latest_attempt is not None and has_raised and not is_rolled_back:
             await self._call.send_unknown(self._latest_attempt.error_reason)
             state = require_known(
-                await history.ask(question(state.call_id, call_log.source, now_ms), call_log.answer_timeout_ms)
+                await history.submit(
+                    build_state_query(state.call_id, call_log.source, now_ms), call_log.answer_timeout_ms
+                )
             )
         elif isinstance(state, Permit):
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
             fence = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, call_log.source, now_ms)
-            state = require_known(await history.ask(fence, call_log.answer_timeout_ms))
+            state = require_known(await history.submit(fence, call_log.answer_timeout_ms))
         assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
 

@@ -4,9 +4,9 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from epochfence.clients.connections.interface import Connection, LogConnection, require_right_to_write
-from epochfence.clients.connections.outage import outage_of
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.connections.interface import Connection, LogConnection, require_write_access
+from epochfence.clients.connections.outage import get_outage_tracker
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.events import Result
 
@@ -25,7 +25,7 @@ class LogProbe:
     def __init__(self, connection: Connection, catch_up: Callable[[], Awaitable[None]]) -> None:
         self._connection = connection
         self._catch_up = catch_up
-        self._outage = outage_of(connection)
+        self._outage = get_outage_tracker(connection)
         self._caught_up_at_s = time.monotonic()
 
     @property
@@ -49,24 +49,24 @@ class LogProbe:
             try:
                 # A probe is never timed out: its request would stay in a thread, and the next would queue behind it.
                 while not (await asyncio.wait([probe_task], timeout=_MAX_RESPONSE_S))[0]:
-                    self._outage.note_failure(self, _NO_RESPONSE_MESSAGE)
+                    self._outage.record_failure(self, _NO_RESPONSE_MESSAGE)
             finally:
-                await end_tasks([probe_task])
+                await cancel_and_wait([probe_task])
 
     def close(self) -> None:
         """Clear this probe's status, because the connection may be shared and outlive it."""
-        self._outage.forget(self)
+        self._outage.discard(self)
 
     async def _probe(self, connection: LogConnection) -> None:
         started_s = time.monotonic()
         try:
             await self._catch_up()
             self._caught_up_at_s = started_s
-            await require_right_to_write(self._connection, Result)
+            await require_write_access(self._connection, Result)
             connection.require_progress()
         except EpochfenceError as error:
-            self._outage.note_failure(self, str(error))
+            self._outage.record_failure(self, str(error))
         else:
             # A slow response is too stale to prove that the log is healthy now.
             if time.monotonic() - started_s < _MAX_RESPONSE_S:
-                self._outage.note_success(self)
+                self._outage.record_success(self)

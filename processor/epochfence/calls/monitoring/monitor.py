@@ -14,8 +14,8 @@ from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.runtime import Calls
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.connections.log_reader import reader_of
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.relations import undone_by
@@ -73,7 +73,7 @@ class Monitor:
                 emit = log.warning if "running_calls" in work else log.info
                 emit("the fence closes, and waits for its open work", **work)
             self._probe.close()
-            await end_tasks(tasks)
+            await cancel_and_wait(tasks)
 
     def health(self) -> Health:
         """Return the current health. Thread-safe."""
@@ -130,8 +130,8 @@ class Monitor:
     async def _read_full_backlog(self) -> Backlog:
         connection = self._runtime.log.connection
         backlog = Backlog(self._runtime.unfinished)
-        start_offsets = await reader_of(connection).archived_to()
-        open_work = await reader_of(connection).open_work(start_offsets, self._agent)
+        start_offsets = await as_log_reader(connection).archived_to()
+        open_work = await as_log_reader(connection).open_work(start_offsets, self._agent)
         for committed in open_work.decisions:
             backlog.apply(committed.decision)
         async for batch in connection.read({**start_offsets, **open_work.next_offsets}):

@@ -30,7 +30,7 @@ from epochfence.calls.rollback.plan import (
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
-from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -317,7 +317,7 @@ class OperatorRollback:
         clock = asyncio.get_running_loop().time
         started_s = clock()
         lease_counts = set[int]()
-        for delay_s in pauses_s():
+        for delay_s in retry_delays_s():
             is_rollback_finished = rollback_call_id is not None and is_settled(
                 await self._call_log.fetch_state(rollback_call_id)
             )

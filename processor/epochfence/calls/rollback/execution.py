@@ -56,7 +56,7 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
-from epochfence.clients.round_trip import CallConflictError, end_tasks, new_id
+from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
@@ -309,7 +309,7 @@ class RollbackExecutor:
                 if _is_failure(result):
                     execution.blocked_parents.add(step.parent_lineage)
         finally:
-            await end_tasks([renewal_task])
+            await cancel_and_wait([renewal_task])
         return step_results
 
     async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
@@ -463,7 +463,7 @@ class RollbackExecutor:
             max_epochs=terms.max_epochs,
         )
         try:
-            return require_known(await history.ask(call, self._call_log.answer_timeout_ms))
+            return require_known(await history.submit(call, self._call_log.answer_timeout_ms))
         except CallConflictError:
             raise _ReusedIdError(call.call_id) from None
 
@@ -477,7 +477,7 @@ class RollbackExecutor:
         """Send a Timeout for the call's current epoch and return the resulting state."""
         now_ms = self._call_log.connection.now_ms()
         fence = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._call_log.source, now_ms)
-        return require_known(await history.ask(fence, self._call_log.answer_timeout_ms))
+        return require_known(await history.submit(fence, self._call_log.answer_timeout_ms))
 
     async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
         """Consume a compensation's `states` until it completes or is blocked. Return the blocker, if any.

@@ -27,7 +27,7 @@ from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Compensating
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -383,7 +383,7 @@ class Rollbacks:
         try:
             step_results = await self._executor.execute_plan(PlanLoader(self._call_log, scope, is_preview=False))
         finally:
-            await end_tasks([renewal_task])
+            await cancel_and_wait([renewal_task])
         expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
         lost = []
         if expired:

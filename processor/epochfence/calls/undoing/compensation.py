@@ -419,7 +419,7 @@ class CompensationAttempt:
         """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
-        with tracing.span("undo", tool.name, of_call=self._target.labels, call_id=effect.call_id):
+        with tracing.span("undo", tool.name, call_labels=self._target.labels, call_id=effect.call_id):
             try:
                 effect = await self._look_up_missing_result(effect)
             except NoEffect:

@@ -22,7 +22,7 @@ from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
-from epochfence.clients.cluster_retries import pauses_s, retry
+from epochfence.clients.cluster_retries import retry, retry_delays_s
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import ClusterError
@@ -86,7 +86,7 @@ class UndoLease:
 
         Raises UndoFailedError, PersonNeeded or NoAnswer.
         """
-        delays_s = pauses_s()
+        delays_s = retry_delays_s()
         while not self.ran_final_stage:
             if undo is not None and not self._assume_empty_ledger:
                 await self._recovery.wait_until_current()  # a lagging replica must not take a claim or the lease
@@ -128,7 +128,7 @@ class UndoLease:
             return await self._compare_and_append(call, replace(entry, done=stage))
         if self._claim_resources is not None:
             await self._claim_resources()
-        async with self._slots.take():
+        async with self._slots.acquire():
             self._recovery.require_undo_needed(self._run)
             if not await self._acquire(call, entry):
                 return False

@@ -18,8 +18,8 @@ from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_BATCH = 2_000
-_READ_IN_FULL = 1_000
+_BATCH_SIZE = 2_000
+_TAIL_SIZE = 1_000
 """This many of a partition's newest decisions are never skipped, as their calls may still get late results."""
 
 
@@ -29,46 +29,48 @@ class SentEvent(NamedTuple):
     message: EventToAppend
     topic: str
     partition: int
-    start: int
+    min_offset: int
 
 
-class FileState(NamedTuple):
+class CatchUpState(NamedTuple):
     """What a connection reads from the file when it connects or reconnects."""
 
-    facts: TopicFacts
+    topic_metadata: TopicFacts
     positions: dict[int, int]
     """Partition -> end offset of `decisions`."""
     input_ends: dict[tuple[str, int], int]
-    missed: list[DecisionRecord]
+    missed_decisions: list[DecisionRecord]
     """Decisions about watched calls since the last positions."""
-    offsets_of_sent: dict[int, int]
+    offset_by_request_id: dict[int, int]
     """The offsets of events that were written but never acknowledged."""
 
 
-def read_state(
+def read_catch_up_state(
     positions: Mapping[int, int],
     is_watched: Callable[[bytes], bool],
     unacknowledged: Iterable[SentEvent],
     log: LogFile,
-) -> FileState:
+) -> CatchUpState:
     """Read what a disconnected client has missed since `positions`."""
-    numbers = range(log.facts.partition_count)
-    ends = {number: log.end("decisions", number) for number in numbers}
+    partitions = range(log.facts.partition_count)
+    ends = {partition: log.end("decisions", partition) for partition in partitions}
     missed = []
-    for number, start in positions.items():
-        since_then = (DecisionRecord(number, *row) for row in log.rows("decisions", number, start, ends[number]))
-        missed += [record for record in since_then if is_watched(record.key)]
-    offsets_of_sent = {}
-    for message, topic, partition, start in unacknowledged:
-        offset = log.find(topic.removeprefix(log.prefix), partition, start, message.key, message.value)
+    for partition, start in positions.items():
+        new_records = (
+            DecisionRecord(partition, *row) for row in log.rows("decisions", partition, start, ends[partition])
+        )
+        missed += [record for record in new_records if is_watched(record.key)]
+    offset_by_request_id = {}
+    for message, topic, input_partition, start in unacknowledged:
+        offset = log.find(topic.removeprefix(log.prefix), input_partition, start, message.key, message.value)
         if offset is not None:
-            offsets_of_sent[message.number] = offset
-    input_ends = {(topic, number): log.end(topic, number) for topic in INPUT_TOPICS for number in numbers}
-    return FileState(log.facts, ends, input_ends, missed, offsets_of_sent)
+            offset_by_request_id[message.number] = offset
+    input_ends = {(topic, partition): log.end(topic, partition) for topic in INPUT_TOPICS for partition in partitions}
+    return CatchUpState(log.facts, ends, input_ends, missed, offset_by_request_id)
 
 
 def read_decisions_from(
-    positions: Mapping[int, int], log: LogFile, *, is_new: bool
+    positions: Mapping[int, int], log: LogFile, *, is_first_read: bool
 ) -> tuple[list[DecisionRecord], dict[int, int]]:
     """Return the next batch of decisions and each partition's end offset. Raises LogError on a gap.
 
@@ -77,36 +79,36 @@ def read_decisions_from(
     pending although its result is in the archive.
     """
     records: list[DecisionRecord] = []
-    ends = {number: log.end("decisions", number) for number in positions}
-    for number, start in positions.items():
-        if start > ends[number]:
+    ends = {partition: log.end("decisions", partition) for partition in positions}
+    for partition, start in positions.items():
+        if start > ends[partition]:
             raise LogError(
-                f"{log.facts.decisions_topic}[{number}] ends at offset {ends[number]}, before {start}, where the "
+                f"{log.facts.decisions_topic}[{partition}] ends at offset {ends[partition]}, before {start}, where the "
                 "reading was to go on: the log is an older copy, or another one"
             )
-        if is_new and start < (begin := log.begin("decisions", number)):
-            records += (DecisionRecord(number, *row) for row in log.kept_decisions(number, start))
-            start = begin
-        records += _without_gap(log, number, start, min(ends[number], start + _BATCH))
+        if is_first_read and start < (first_offset := log.begin("decisions", partition)):
+            records += (DecisionRecord(partition, *row) for row in log.kept_decisions(partition, start))
+            start = first_offset
+        records += _read_contiguous(log, partition, start, min(ends[partition], start + _BATCH_SIZE))
     if records:
         # Clients must act only on durable decisions, and there may be no processor running to sync the file.
         log.sync()
     return records, ends
 
 
-def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[DecisionRecord]:
+def _read_contiguous(log: LogFile, partition: int, start: int, end: int) -> list[DecisionRecord]:
     """Read the decisions at offsets [start, end). Raises LogError on a gap."""
     records: list[DecisionRecord] = []
-    expected = start
-    for row in log.rows("decisions", number, start, end, whole=True):
-        record = DecisionRecord(number, *row)
-        if record.offset != expected:
+    expected_offset = start
+    for row in log.rows("decisions", partition, start, end, whole=True):
+        record = DecisionRecord(partition, *row)
+        if record.offset != expected_offset:
             break
         records.append(record)
-        expected += 1
-    if expected < end:
+        expected_offset += 1
+    if expected_offset < end:
         raise LogError(
-            f"{log.facts.decisions_topic}[{number}] has no decision at offset {expected}, and has later ones: "
+            f"{log.facts.decisions_topic}[{partition}] has no decision at offset {expected_offset}, and has later ones: "
             "another program has deleted it. Restore the log from a copy"
         )
     return records
@@ -120,19 +122,19 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
     """
     records: list[DecisionRecord] = []
     next_offsets = {}
-    for number in range(log.facts.partition_count):
-        start = positions.get(number, 0)
-        begin = log.begin("decisions", number)
-        until = log.end("decisions", number) - _READ_IN_FULL
-        if until <= max(start, begin):
+    for partition in range(log.facts.partition_count):
+        start = positions.get(partition, 0)
+        first_offset = log.begin("decisions", partition)
+        tail_start = log.end("decisions", partition) - _TAIL_SIZE
+        if tail_start <= max(start, first_offset):
             continue
-        keys = {key for _, _, key, _ in log.unfinished_rows(number)} - {CHECKPOINT_KEY}
+        keys = {key for _, _, key, _ in log.unfinished_rows(partition)} - {CHECKPOINT_KEY}
         if keys:
             records += (
-                DecisionRecord(number, *row)
-                for row in log.of_keys("decisions", number, start, until, keys, whole=False)
+                DecisionRecord(partition, *row)
+                for row in log.of_keys("decisions", partition, start, tail_start, keys, whole=False)
             )
-        next_offsets[number] = until
+        next_offsets[partition] = tail_start
     if records:
         # Clients must act only on durable decisions.
         log.sync()
@@ -140,8 +142,8 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
 
 
 def read_decisions_before(
-    later: CommittedDecision,
-    enough: Callable[[CommittedDecision], bool],
+    anchor: CommittedDecision,
+    should_stop: Callable[[CommittedDecision], bool],
     decode: Callable[[DecisionRecord], CommittedDecision],
     log: LogFile,
 ) -> list[CommittedDecision]:
@@ -150,40 +152,40 @@ def read_decisions_before(
     Earlier calls that used the same call_id have a different incarnation and are ignored.
     """
     newest_first: list[CommittedDecision] = []
-    for row in log.of_key("decisions", later.partition, later.decision.call_id.encode(), later.offset):
-        committed = decode(DecisionRecord(later.partition, *row))
-        if committed.decision.incarnation == later.decision.incarnation:
+    for row in log.of_key("decisions", anchor.partition, anchor.decision.call_id.encode(), anchor.offset):
+        committed = decode(DecisionRecord(anchor.partition, *row))
+        if committed.decision.incarnation == anchor.decision.incarnation:
             newest_first.append(committed)
             if committed.decision.call_seq == 1:
                 break
-    before: list[CommittedDecision] = []
+    oldest_first: list[CommittedDecision] = []
     for committed in reversed(newest_first):
-        before.append(committed)
-        if enough(committed):
+        oldest_first.append(committed)
+        if should_stop(committed):
             break
-    return before
+    return oldest_first
 
 
-def read_records_near(later: CommittedDecision, back: int, log: LogFile) -> list[CommittedRecord]:
+def read_records_near(anchor: CommittedDecision, lookback: int, log: LogFile) -> list[CommittedRecord]:
     """Read the records with `anchor`'s call_id among the `lookback` records before it, up to NEARBY_BYTES."""
-    number = later.partition
-    key = later.decision.call_id.encode()
-    start = max(later.offset - back, log.begin("decisions", number))
-    rows = log.of_keys("decisions", number, start, later.offset, [key])
-    return newest_of_key((CommittedRecord(number, *row) for row in rows), key)
+    partition = anchor.partition
+    key = anchor.decision.call_id.encode()
+    start = max(anchor.offset - lookback, log.begin("decisions", partition))
+    rows = log.of_keys("decisions", partition, start, anchor.offset, [key])
+    return newest_of_key((CommittedRecord(partition, *row) for row in rows), key)
 
 
 def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint | None:
     """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
-    for number in range(log.facts.partition_count):
-        checkpoints += [decoder.checkpoint(row[1]) for row in log.in_table(number, '"key" = ?', CHECKPOINT_KEY)]
+    for partition in range(log.facts.partition_count):
+        checkpoints += [decoder.checkpoint(row[1]) for row in log.in_table(partition, '"key" = ?', CHECKPOINT_KEY)]
     return max(checkpoints, key=lambda checkpoint: checkpoint.stream_time_ms, default=None)
 
 
 def read_call_records(decoder: OutputDecoder, log: LogFile) -> Iterator[CallRecord]:
     """Yield the calls in the epoch table, skipping its checkpoint and ledger rows."""
-    for number in range(log.facts.partition_count):
-        for _, _, key, value in log.table_rows(number):
+    for partition in range(log.facts.partition_count):
+        for _, _, key, value in log.table_rows(partition):
             if key != CHECKPOINT_KEY and not is_ledger_row(key):
                 yield decoder.record(value)

@@ -16,62 +16,62 @@ from epochfence.log.file.database import LogFile, errors_named
 
 Found = TypeVar("Found")
 
-_AT_ONCE = 64
+_BATCH_SIZE = 64
 
 
-class _Search(NamedTuple):
+class _PendingSearch(NamedTuple):
     place: tuple[int, str, int]
-    ask: Callable[[LogFile], Any]
-    answer: "asyncio.Future[Any]"
+    query: Callable[[LogFile], Any]
+    future: "asyncio.Future[Any]"
 
 
-class Searches:
+class SearchQueue:
     """A queue of searches, for one event loop. `read_file` opens the file in a thread, and runs a function on it."""
 
     def __init__(self, read_file: Callable[[Callable[[LogFile], Any]], Awaitable[Any]]) -> None:
         self._read_file = read_file
-        self._waiting: deque[_Search] = deque()
-        self._working: asyncio.Task[None] | None = None
+        self._pending: deque[_PendingSearch] = deque()
+        self._worker: asyncio.Task[None] | None = None
 
-    async def find(self, place: tuple[int, str, int], ask: Callable[[LogFile], Found]) -> Found:
+    async def submit(self, position: tuple[int, str, int], query: Callable[[LogFile], Found]) -> Found:
         """Queue `query` and return its result. If cancelled while queued, it never runs.
 
         `position` is (partition, topic, offset). Batches are sorted by it, so that each stored block of records is
         unpacked only once.
         """
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[Found] = loop.create_future()
-        self._waiting.append(_Search(place, ask, answer))
-        if self._working is None or self._working.done():
-            self._working = loop.create_task(self._work())
-        return await answer
+        future: asyncio.Future[Found] = loop.create_future()
+        self._pending.append(_PendingSearch(position, query, future))
+        if self._worker is None or self._worker.done():
+            self._worker = loop.create_task(self._drain())
+        return await future
 
-    async def _work(self) -> None:
-        while self._waiting:
-            group = [self._waiting.popleft() for _ in range(min(_AT_ONCE, len(self._waiting)))]
-            group = sorted((search for search in group if not search.answer.done()), key=attrgetter("place"))
-            if not group:
+    async def _drain(self) -> None:
+        while self._pending:
+            batch = [self._pending.popleft() for _ in range(min(_BATCH_SIZE, len(self._pending)))]
+            batch = sorted((search for search in batch if not search.future.done()), key=attrgetter("place"))
+            if not batch:
                 continue
             try:
-                results = await self._read_file(partial(_run_all, group))
+                results = await self._read_file(partial(_run_batch, batch))
             except Exception as error:  # noqa: BLE001 - each caller gets it
-                results = [error] * len(group)
-            for search, result in zip(group, results, strict=True):
-                if search.answer.done():
+                results = [error] * len(batch)
+            for search, result in zip(batch, results, strict=True):
+                if search.future.done():
                     continue
                 if isinstance(result, Exception):
-                    search.answer.set_exception(result)
+                    search.future.set_exception(result)
                 else:
-                    search.answer.set_result(result)
+                    search.future.set_result(result)
 
 
-def _run_all(group: list[_Search], log: LogFile) -> list[Any]:
+def _run_batch(batch: list[_PendingSearch], log: LogFile) -> list[Any]:
     """Return each query's result or exception, or None if it was cancelled."""
     results: list[Any] = []
-    for search in group:
+    for search in batch:
         try:
             with errors_named(log.path):
-                results.append(None if search.answer.done() else search.ask(log))
+                results.append(None if search.future.done() else search.query(log))
         except Exception as error:  # noqa: BLE001 - its caller gets it
             results.append(error)
     return results

@@ -12,15 +12,15 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
-from epochfence.clients.connections.file import FileConnection, encoded
+from epochfence.clients.connections.file import FileConnection, encode_record
 from epochfence.clients.connections.interface import Acknowledged, Appended
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
 
-_MOST_IN_FLIGHT = 5_000
-_FULL_POLL_S = 0.1
-_NumberedAppend = tuple[int, "Future[Appended]"]
+_MAX_IN_FLIGHT = 5_000
+_POLL_TIMEOUT_S = 0.1
+_CompletedAppend = tuple[int, "Future[Appended]"]
 
 
 class FileSender:
@@ -33,12 +33,12 @@ class FileSender:
         self,
         settings: Settings,
         path: Path,
-        acknowledged: Callable[[Acknowledged], None],
-        failed: Callable[[int, EpochfenceError], None],
+        on_acknowledged: Callable[[Acknowledged], None],
+        on_failed: Callable[[int, EpochfenceError], None],
     ) -> None:
-        self._acknowledged = acknowledged
-        self._failed = failed
-        self._answers: queue.SimpleQueue[_NumberedAppend] = queue.SimpleQueue()
+        self._on_acknowledged = on_acknowledged
+        self._on_failed = on_failed
+        self._completed: queue.SimpleQueue[_CompletedAppend] = queue.SimpleQueue()
         self.in_flight = 0
         """The number of events that are neither acknowledged nor failed."""
         self._loop = asyncio.new_event_loop()
@@ -46,40 +46,40 @@ class FileSender:
         self._connection = FileConnection(settings, path)
         asyncio.run_coroutine_threadsafe(self._connection.__aenter__(), self._loop).result()
 
-    def send(self, number: int, event: Event) -> None:
+    def send(self, request_id: int, event: Event) -> None:
         """Send an event, blocking while 5,000 are in flight. `request_id` is passed back to the callback."""
         # Validate first, so that an invalid event raises here and is never counted as in flight.
-        encoded(event, self._connection.prefix)
-        while self.in_flight >= _MOST_IN_FLIGHT:
-            self.poll(_FULL_POLL_S)
+        encode_record(event, self._connection.prefix)
+        while self.in_flight >= _MAX_IN_FLIGHT:
+            self.poll(_POLL_TIMEOUT_S)
         self.in_flight += 1
         future = asyncio.run_coroutine_threadsafe(self._connection.append(event), self._loop)
-        future.add_done_callback(lambda done: self._answers.put((number, done)))
+        future.add_done_callback(lambda done: self._completed.put((request_id, done)))
         self.poll(0)
 
     def poll(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for an append to complete, then run the callbacks of all completed appends."""
-        until_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         while self.in_flight:
             try:
-                number, answered = self._answers.get(timeout=max(0.0, until_s - time.monotonic()) or 1e-6)
+                request_id, future = self._completed.get(timeout=max(0.0, deadline_s - time.monotonic()) or 1e-6)
             except queue.Empty:
                 return
             # Drain the rest without waiting.
-            until_s = 0.0
+            deadline_s = 0.0
             self.in_flight -= 1
-            self._report(number, answered)
+            self._report(request_id, future)
 
-    def _report(self, number: int, answered: "Future[Appended]") -> None:
-        error = answered.exception()
+    def _report(self, request_id: int, future: "Future[Appended]") -> None:
+        error = future.exception()
         if error is None:
-            self._acknowledged(Acknowledged(number, *answered.result()))
+            self._on_acknowledged(Acknowledged(request_id, *future.result()))
         elif isinstance(error, EpochfenceError):
-            self._failed(number, error)
+            self._on_failed(request_id, error)
         else:
-            self._failed(number, ClusterError(str(error)))
+            self._on_failed(request_id, ClusterError(str(error)))
 
     def flush(self) -> None:
         """Wait until every event is acknowledged or has failed."""
         while self.in_flight:
-            self.poll(_FULL_POLL_S)
+            self.poll(_POLL_TIMEOUT_S)

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from epochfence.clients.connections.log_reader import Batch as Batch
 from epochfence.clients.connections.log_reader import LogReader
-from epochfence.clients.connections.outage import Outage
-from epochfence.clients.reading.call_watches import CallWatch, Watches
+from epochfence.clients.connections.outage import OutageTracker
+from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
 from epochfence.errors import EpochfenceError, MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicFacts
@@ -43,7 +43,7 @@ class ConnectionClosedError(EpochfenceError):
 class Acknowledged(NamedTuple):
     """The position of a written event, with the id that the caller passed to the sender's `send`."""
 
-    number: int
+    request_id: int
     topic: str
     partition: int
     offset: int
@@ -67,7 +67,7 @@ class Watch(AbstractContextManager["Watch"], Protocol):
         """
 
 
-class Home:
+class OwnerLoop:
     """The process and the event loop in which a connection was opened. The default is the running loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
@@ -75,34 +75,34 @@ class Home:
         self._pid = os.getpid()
 
     @property
-    def is_this_process(self) -> bool:
+    def is_current_process(self) -> bool:
         """False in a forked child, where waiting for the connection's threads would hang."""
         return os.getpid() == self._pid
 
-    def require_this_process(self) -> None:
-        if not self.is_this_process:
+    def require_same_process(self) -> None:
+        if not self.is_current_process:
             raise MisplacedError(
                 f"this connection belongs to process {self._pid}, and a forked process cannot use it: open a "
                 "connection in each process, after the fork"
             )
 
-    def require_this_loop(self) -> None:
+    def require_same_loop(self) -> None:
         if asyncio.get_running_loop() is not self.loop:
             raise MisplacedError("a gateway or compensator must run in the event loop that opened its connection")
 
-    async def do(self, work: Coroutine[Any, Any, Value]) -> Value:
+    async def run(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
         """Run a coroutine on the connection's event loop, from any event loop in the process.
 
         Raises ConnectionClosedError if the connection's loop has stopped.
         """
         if asyncio.get_running_loop() is self.loop:
-            return await work
+            return await coroutine
         if not self.loop.is_running():
-            work.close()
+            coroutine.close()
             raise ConnectionClosedError
         task = asyncio.current_task()
         try:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.loop))
         except asyncio.CancelledError:
             if task is None or task.cancelling():
                 raise
@@ -110,10 +110,10 @@ class Home:
             raise ConnectionClosedError from None
 
 
-def home_of(connection: object) -> Home | None:
+def get_owner_loop(connection: object) -> OwnerLoop | None:
     """Return the connection's owner loop. A user-defined connection may have none."""
-    home = getattr(connection, "home", None)  # `isinstance` with a Protocol takes 50 µs
-    return home if isinstance(home, Home) else None
+    owner_loop = getattr(connection, "home", None)  # `isinstance` with a Protocol takes 50 µs
+    return owner_loop if isinstance(owner_loop, OwnerLoop) else None
 
 
 class Connection(Protocol):
@@ -172,21 +172,21 @@ class Connection(Protocol):
         """
 
 
-async def check_rights(connection: Connection, role: "Role") -> None:
+async def check_acls(connection: Connection, role: "Role") -> None:
     """Report missing ACLs at client startup, because some are not exercised until a call fails."""
     check = getattr(connection, "check_rights", None)  # `isinstance` with a Protocol takes 50 µs
     if check is not None:
         await check(role)
 
 
-async def require_right_to_write(connection: Connection, kind: type[Event]) -> None:
+async def require_write_access(connection: Connection, event_type: type[Event]) -> None:
     """Raise AccessError unless the connection may write this event type.
 
     Call this before starting work whose result must be written as such an event.
     """
     require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
     if require is not None:
-        await require(kind)
+        await require(event_type)
 
 
 class LogConnection(LogReader, ABC):
@@ -196,31 +196,31 @@ class LogConnection(LogReader, ABC):
     methods and cache the result.
     """
 
-    home: Home
+    home: OwnerLoop
     error_messages = True
     """The value of `Settings.error_messages`."""
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
-    _facts: TopicFacts
+    _topic_metadata: TopicFacts
     _recent: RecentRecords
     _max_body_bytes: int
     """The client's own setting, used until a checkpoint in the log provides the processor's."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        self.outage = Outage()
-        self._watches = Watches()
+        self.outage = OutageTracker()
+        self._watches = WatchRegistry()
         self._written: dict[tuple[str, int], int] = {}
 
     @property
     def partition_count(self) -> int:
         """The number of partitions of `decisions` and of each input topic."""
-        return self._facts.partition_count
+        return self._topic_metadata.partition_count
 
     @property
     def decisions_topic_id(self) -> str:
         """The id of the topic `decisions`. It changes if the topic is created again."""
-        return self._facts.decisions_topic_id
+        return self._topic_metadata.decisions_topic_id
 
     @property
     def written(self) -> Mapping[tuple[str, int], int]:
@@ -254,9 +254,9 @@ class LogConnection(LogReader, ABC):
         cache_key = "decision", partition, seq
         committed: CommittedDecision | None = self._recent.kept(cache_key)
         if committed is None:
-            committed = await self._recall(partition, lambda: self._recent.decision(partition, seq))
+            committed = await self._search_cache(partition, lambda: self._recent.decision(partition, seq))
         if committed is None:
-            committed = await self._find_decision(partition, seq)
+            committed = await self._fetch_decision(partition, seq)
             self._recent.keep(cache_key, committed, *bodies_of(committed))
         return committed
 
@@ -265,7 +265,7 @@ class LogConnection(LogReader, ABC):
         cache_key = "call", partition, offset
         call: ToolCall | None = self._recent.kept(cache_key)
         if call is None:
-            call = await self._find_tool_call(partition, offset)
+            call = await self._fetch_tool_call(partition, offset)
             self._recent.keep(cache_key, call, call.arguments)
         return call
 
@@ -273,53 +273,53 @@ class LogConnection(LogReader, ABC):
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
-        before = await self._recall(found.partition, lambda: self._recent.before(found, enough))
-        if before is None:
-            before = await self._find_decisions_before(found, enough)
-            self._recent.keep_first_decisions(found, list(before))
-        return before
+        earlier = await self._search_cache(found.partition, lambda: self._recent.before(found, enough))
+        if earlier is None:
+            earlier = await self._fetch_decisions_before(found, enough)
+            self._recent.keep_first_decisions(found, list(earlier))
+        return earlier
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """Prefetch the call's decisions among roughly `back` records before `found`, unless they are cached."""
         if self._recent.has(found.partition, found.offset):
             # Nothing to prefetch: `decision` will be served from the cache.
             return []
-        return await self._find_decisions_near(found, back)
+        return await self._fetch_decisions_near(found, back)
 
     async def max_body_bytes(self) -> int:
         """Fetch the processor's size limit for arguments and payloads, or the local setting if the log is empty."""
-        checkpoint = await self._find_checkpoint()
+        checkpoint = await self._fetch_checkpoint()
         return self._max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
 
     async def retention_ms(self) -> int | None:
         """Fetch how long the processor retains closed calls, or None if there are no decisions yet."""
-        checkpoint = await self._find_checkpoint()
+        checkpoint = await self._fetch_checkpoint()
         return None if checkpoint is None else checkpoint.retention_ms
 
-    async def _recall(self, partition: int, search_memory: Callable[[], Value | None]) -> Value | None:
+    async def _search_cache(self, partition: int, search: Callable[[], Value | None]) -> Value | None:
         """Run `search` against the cache. On a miss, a subclass may load more of `partition` and retry."""
-        return search_memory()
+        return search()
 
     @abstractmethod
-    async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
+    async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
         """Read the decision with this `seq` from the log. Raises LogError if there is none."""
 
     @abstractmethod
-    async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
+    async def _fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
         """Read the ToolCall at this offset from the log. Raises LogError if there is none."""
 
     @abstractmethod
-    async def _find_decisions_before(
-        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    async def _fetch_decisions_before(
+        self, anchor: CommittedDecision, should_stop: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """Read the call's decisions before `anchor`, oldest first, until `should_stop` is true for one."""
 
     @abstractmethod
-    async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+    async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
         """Read the decisions with `anchor`'s call_id among roughly `lookback` records before it."""
 
     @abstractmethod
-    async def _find_checkpoint(self) -> Checkpoint | None:
+    async def _fetch_checkpoint(self) -> Checkpoint | None:
         """Read a checkpoint with the processor's current settings, or None if there are no decisions yet."""
 
 

@@ -18,51 +18,55 @@ _MAX_BYTES = 32 << 20
 _OVERHEAD_BYTES = 300
 
 
-class Feed:
+class FollowerFeed:
     """A bounded buffer of the follower's fetches for one reader. It starts detached."""
 
     def __init__(self) -> None:
-        self.is_broken = True
-        self._begins_at: dict[int, int] = {}
+        self.is_detached = True
+        self._start_offsets: dict[int, int] = {}
         self._fetches: deque[tuple[Fetched, int]] = deque()
-        self._bytes = 0
+        self._size_bytes = 0
         self._changed = asyncio.Event()
 
-    def begin_at(self, positions: Mapping[int, int]) -> None:
+    def attach(self, positions: Mapping[int, int]) -> None:
         """Start buffering at the follower's current `positions`."""
-        self.is_broken = False
-        self._begins_at = dict(positions)
+        self.is_detached = False
+        self._start_offsets = dict(positions)
 
-    def continues(self, positions: Mapping[int, int]) -> bool:
+    def can_resume_from(self, positions: Mapping[int, int]) -> bool:
         """Return whether a reader at `positions` can switch to the feed without a gap."""
-        return not self.is_broken and all(positions.get(number, -1) >= at for number, at in self._begins_at.items())
+        return not self.is_detached and all(
+            positions.get(partition, -1) >= offset for partition, offset in self._start_offsets.items()
+        )
 
     def offer(self, fetched: Fetched) -> None:
         """Buffer a fetch, or detach if the buffer is full. An empty fetch only wakes the reader."""
-        if self._bytes > _MAX_BYTES:
-            self.break_off()
-        if fetched.next_offsets and not self.is_broken:
+        if self._size_bytes > _MAX_BYTES:
+            self.detach()
+        if fetched.next_offsets and not self.is_detached:
             size = _OVERHEAD_BYTES + sum(len(record.value or b"") + _OVERHEAD_BYTES for record in fetched.records)
             self._fetches.append((fetched, size))
-            self._bytes += size
+            self._size_bytes += size
         self._changed.set()
 
-    def break_off(self) -> None:
+    def detach(self) -> None:
         """Discard the buffer and stop buffering. The reader must fetch those records itself."""
-        self.is_broken = True
+        self.is_detached = True
         self._fetches.clear()
-        self._bytes = 0
+        self._size_bytes = 0
         self._changed.set()
 
-    async def take(self, positions: Mapping[int, int]) -> Fetched:
+    async def get(self, positions: Mapping[int, int]) -> Fetched:
         """Wait for the next fetch, and return its records from `positions` on. It may be empty."""
-        if not self._fetches and not self.is_broken:
+        if not self._fetches and not self.is_detached:
             self._changed.clear()
             await self._changed.wait()
         if not self._fetches:
             return Fetched([], {}, set())
         fetched, size = self._fetches.popleft()
-        self._bytes -= size
+        self._size_bytes -= size
         records = [record for record in fetched.records if record.offset >= positions[record.partition]]
-        next_offsets = {number: at for number, at in fetched.next_offsets.items() if at >= positions[number]}
+        next_offsets = {
+            partition: offset for partition, offset in fetched.next_offsets.items() if offset >= positions[partition]
+        }
         return Fetched(records, next_offsets, fetched.at_end & next_offsets.keys())

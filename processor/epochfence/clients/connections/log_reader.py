@@ -31,17 +31,17 @@ class Batch(NamedTuple):
         return self.next_offsets
 
 
-class BatchPastVoid(Batch):
+class BatchWithVoidTail(Batch):
     """A batch that ends in void decisions, which are invalid because no checkpoint follows them.
 
     The reader has scanned past them, but a resumed read must start before them, at `next_offsets`.
     """
 
-    passed: Mapping[int, int]
+    scanned_to: Mapping[int, int]
 
     @property
     def read_to(self) -> Mapping[int, int]:
-        return {**self.next_offsets, **self.passed}
+        return {**self.next_offsets, **self.scanned_to}
 
 
 class LogReader:
@@ -106,15 +106,15 @@ class LogReader:
         return None
 
 
-_SEARCHES = [name for name in vars(LogReader) if not name.startswith("_")]
+_QUERY_METHODS = [name for name in vars(LogReader) if not name.startswith("_")]
 
 
-def reader_of(connection: object) -> LogReader:
+def as_log_reader(connection: object) -> LogReader:
     """Adapt a connection to `LogReader`, using the defaults for the methods that it does not implement."""
     if isinstance(connection, LogReader):
         return connection
     reader = LogReader()
-    for name in _SEARCHES:
+    for name in _QUERY_METHODS:
         if hasattr(connection, name):
             setattr(reader, name, getattr(connection, name))
     return reader

@@ -50,37 +50,37 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
         asyncio.run(main())
     """
-    chosen, address = await in_thread(_settings_and_address, settings)
+    resolved_settings, address = await in_thread(_resolve_settings, settings)
     # This import does not block the event loop: `_resolve_settings` has already loaded the module in a thread.
     from epochfence.log.choice import options_of
 
     if is_file(address):
         from epochfence.clients.connections.file import FileConnection
 
-        async with FileConnection(chosen, path_of(address)) as connection:
-            connection.log_options = options_of(chosen, address)
+        async with FileConnection(resolved_settings, path_of(address)) as connection:
+            connection.log_options = options_of(resolved_settings, address)
             yield connection
     else:
-        async with await in_thread(_on_kafka, chosen, address) as connected:
-            connected.log_options = options_of(chosen, address)
-            yield connected
+        async with await in_thread(_connect_to_kafka, resolved_settings, address) as kafka_connection:
+            kafka_connection.log_options = options_of(resolved_settings, address)
+            yield kafka_connection
 
 
-def _settings_and_address(given: "Settings | str | None") -> "tuple[Settings, str]":
+def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Settings, str]":
     """Load the settings if needed, and return them with the log's address."""
     from epochfence.log.choice import find_log
     from epochfence.settings import load_settings
 
-    if not isinstance(given, str):
-        settings = given or load_settings()
-    elif is_file(given):
-        settings = load_settings(log=given)
+    if not isinstance(settings_or_address, str):
+        settings = settings_or_address or load_settings()
+    elif is_file(settings_or_address):
+        settings = load_settings(log=settings_or_address)
     else:
-        settings = load_settings(bootstrap_servers=given)
+        settings = load_settings(bootstrap_servers=settings_or_address)
     return settings, find_log(settings)
 
 
-def _on_kafka(settings: "Settings", address: str) -> "KafkaConnection":
+def _connect_to_kafka(settings: "Settings", address: str) -> "KafkaConnection":
     """Connect to a cluster, and retry while its brokers elect a leader. This blocks."""
     from epochfence.clients.connections.kafka import KafkaConnection
     from epochfence.log.kafka.elections import despite_an_election

@@ -7,39 +7,39 @@ from epochfence.logger import REPEAT_AFTER_S, Log
 log = Log()
 
 
-class Outage:
+class OutageTracker:
     """Tracks a connection's failures. An outage lasts while any activity, such as "reading", is failing."""
 
     def __init__(self) -> None:
-        self._failing: dict[object, str] = {}
-        self._began_s = 0.0
-        self._reported_s = 0.0
+        self._reason_by_activity: dict[object, str] = {}
+        self._started_at_s = 0.0
+        self._reported_at_s = 0.0
 
     @property
     def reason(self) -> str | None:
         """Why the log is unavailable, or None. Thread-safe."""
-        return next(iter(self._failing.copy().values()), None)
+        return next(iter(self._reason_by_activity.copy().values()), None)
 
-    def note_failure(self, activity: object, why: str) -> None:
+    def record_failure(self, activity: object, reason: str) -> None:
         now_s = time.monotonic()
-        if not self._failing:
-            self._began_s = self._reported_s = now_s
-            log.warning("the log is unavailable", why=why)
-        elif now_s - self._reported_s >= REPEAT_AFTER_S:
-            self._reported_s = now_s
-            log.error("the log is still unavailable", seconds=round(now_s - self._began_s), why=why)
-        self._failing[activity] = why
+        if not self._reason_by_activity:
+            self._started_at_s = self._reported_at_s = now_s
+            log.warning("the log is unavailable", why=reason)
+        elif now_s - self._reported_at_s >= REPEAT_AFTER_S:
+            self._reported_at_s = now_s
+            log.error("the log is still unavailable", seconds=round(now_s - self._started_at_s), why=reason)
+        self._reason_by_activity[activity] = reason
 
-    def note_success(self, activity: object) -> None:
-        if self._failing.pop(activity, None) is not None and not self._failing:
-            log.warning("the log is available again", seconds=round(time.monotonic() - self._began_s))
+    def record_success(self, activity: object) -> None:
+        if self._reason_by_activity.pop(activity, None) is not None and not self._reason_by_activity:
+            log.warning("the log is available again", seconds=round(time.monotonic() - self._started_at_s))
 
-    def forget(self, activity: object) -> None:
+    def discard(self, activity: object) -> None:
         """Stop tracking an activity that is no longer running, without logging a recovery."""
-        self._failing.pop(activity, None)
+        self._reason_by_activity.pop(activity, None)
 
 
-def outage_of(connection: object) -> Outage:
+def get_outage_tracker(connection: object) -> OutageTracker:
     """Return the connection's tracker, or a new one if a user-defined connection has none."""
     outage = getattr(connection, "outage", None)
-    return outage if isinstance(outage, Outage) else Outage()
+    return outage if isinstance(outage, OutageTracker) else OutageTracker()

@@ -25,8 +25,8 @@ from types import TracebackType
 
 from epochfence.clients.journal.statements import (
     ERASE_BODIES,
-    FORMAT,
-    TABLES,
+    FORMAT_VERSION,
+    SCHEMA_STATEMENTS,
     Execute,
     SqlDoneJournal,
     SqlStartJournal,
@@ -50,14 +50,14 @@ log = Log()
 
 BUSY_TIMEOUT_S = 30.0
 """How long a transaction waits for another process's lock."""
-_BUSY_PAUSE_S = 0.01
-_LOG_BYTES = 4 << 20
-_LOG_S = 3_600.0
+_BUSY_RETRY_DELAY_S = 0.01
+_CHECKPOINT_WAL_BYTES = 4 << 20
+_CHECKPOINT_INTERVAL_S = 3_600.0
 """Even a small WAL is checkpointed this often, because it still contains erased results."""
-_READERS_MS = 1_000
+_CHECKPOINT_TIMEOUT_MS = 1_000
 """How long a checkpoint waits for readers. Other writers are blocked meanwhile."""
 _MOUNTS = Path("/proc/self/mountinfo")
-_NETWORKED = frozenset(
+_NETWORK_FILE_SYSTEMS = frozenset(
     [
         "9p",
         "afs",
@@ -110,13 +110,13 @@ class FileJournal:
     losses = in_doubt_before_ms = 0
 
     def __init__(self, path: Path | str) -> None:
-        self._path = _absolute(str(path))
-        self._process = os.getpid()
-        self._database = _connections.at(self._path)
+        self._path = _resolve_path(str(path))
+        self._pid = os.getpid()
+        self._database = _connections.get_or_create(self._path)
         try:
-            with self._database.turn():
+            with self._database.locked():
                 self._database.connect_if_needed()
-                self._database.users.add(self)
+                self._database.journals.add(self)
         except (sqlite3.Error, OSError) as error:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
 
@@ -128,11 +128,11 @@ class FileJournal:
 
     def close(self) -> None:
         """Close the file. The recorded entries stay."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._pid:
             return  # the connection belongs to the parent
-        with self._database.turn():
-            self._database.users.discard(self)
-            if not self._database.users:
+        with self._database.locked():
+            self._database.journals.discard(self)
+            if not self._database.journals:
                 self._database.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
@@ -147,8 +147,8 @@ class FileJournal:
         """Erase results older than `before_ms`, and vacuum the file so no bytes remain. Raises JournalError."""
         self.run(lambda execute: [execute(statement, {"before_ms": before_ms}) for statement in ERASE_BODIES])
         try:
-            with self._database.turn():
-                self._database.write_anew()
+            with self._database.locked():
+                self._database.vacuum()
         except sqlite3.Error as error:
             raise JournalError(f"the journal {self._path} cannot be written again: {error}") from error
 
@@ -160,20 +160,20 @@ class FileJournal:
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
         """Open a write transaction. Raises JournalError, or UsageError in a forked child."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._pid:
             raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
         try:
-            with self._database.turn():
-                if self not in self._database.users:
+            with self._database.locked():
+                if self not in self._database.journals:
                     raise JournalError(f"the journal {self._path} cannot be written: it is closed")
                 while True:
                     self._database.connect_if_needed()
                     with self._database.transaction() as execute:
-                        if self._database.is_whole():  # a file may be deleted while the transaction waits for its lock
+                        if self._database.is_intact():  # a file may be deleted while the transaction waits for its lock
                             yield execute
                             break
                 self._database.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
-                self._database.copy_log_back()
+                self._database.checkpoint_if_due()
         except (sqlite3.Error, OSError) as error:
             is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
             message = f"the journal {self._path} cannot be written: {error}"
@@ -187,55 +187,55 @@ class _JournalConnection:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.users: weakref.WeakSet[FileJournal] = weakref.WeakSet()
-        self._queue = threading.Lock()
+        self.journals: weakref.WeakSet[FileJournal] = weakref.WeakSet()
+        self._queue_lock = threading.Lock()
         """Serializes threads. One that is blocked by a fork holds only this lock, so the connection counts as idle."""
-        self._working = threading.Lock()
+        self._in_use_lock = threading.Lock()
         self._inode: Inode | None = None
         self._is_connected = False
-        self._copy_back_at = _LOG_BYTES
-        self._copy_back_at_s = time.monotonic() + _LOG_S
+        self._checkpoint_at_bytes = _CHECKPOINT_WAL_BYTES
+        self._checkpoint_at_s = time.monotonic() + _CHECKPOINT_INTERVAL_S
 
     @contextmanager
-    def turn(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Acquire exclusive use of the connection, and hold off forks."""
-        with self._queue, sqlite_use, self._working:
+        with self._queue_lock, sqlite_use, self._in_use_lock:
             yield
 
-    def is_in_place(self) -> bool:
+    def is_same_file(self) -> bool:
         """Return whether the path still refers to the opened inode. True if not opened yet."""
         return self._inode in (None, inode_of(self._path))
 
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether the connection is open and none of its files was deleted."""
         return self._is_connected and self._side_files.deleted() is None
 
     def connect_if_needed(self) -> None:
         """Open the file if necessary. If a side file was deleted, recover its commits and reconnect."""
-        if self.is_whole():
+        if self.is_intact():
             return
         if self._is_connected and Path(self._path).exists():
             with folder_locked(Path(self._path).parent):  # the files themselves may be gone
-                self._save_deleted_files()
+                self._recover_deleted_wal()
                 self._disconnect()
-                self._refuse_lost_file()
+                self._require_usable_file()
                 self._connect()
         else:
-            self._refuse_lost_file()
-            self._wait_until_saved()
+            self._require_usable_file()
+            self._wait_for_wal_recovery()
             self._connect()
 
     def close(self) -> None:
         """Close the connection once no journal uses it. A new journal may reopen it."""
         if self._is_connected:
             with suppress(sqlite3.Error):
-                self._save_deleted_files()  # SQLite checkpoints only if no other process has the file open
+                self._recover_deleted_wal()  # SQLite checkpoints only if no other process has the file open
             self._disconnect()
         self._inode = None
 
     def close_before_fork(self) -> None:
         """Close the connection unless a thread is using it. The next transaction reopens it."""
-        if not self._working.acquire(blocking=False):
+        if not self._in_use_lock.acquire(blocking=False):
             return
         try:
             with suppress(sqlite3.Error, OSError, EpochfenceError):  # the next transaction reports it
@@ -243,32 +243,32 @@ class _JournalConnection:
                     self.connect_if_needed()
                     self._disconnect()
         finally:
-            self._working.release()
+            self._in_use_lock.release()
 
     def abandon_if_inherited(self) -> None:
         """In a forked child, mark the file as unusable if the parent could not close it before the fork."""
-        if self._is_connected or self._working.locked():
+        if self._is_connected or self._in_use_lock.locked():
             abandon(self, self._inode or inode_of(self._path))
 
-    def _refuse_lost_file(self) -> None:
+    def _require_usable_file(self) -> None:
         """Raise JournalError if the file was deleted, replaced, or marked as unusable in this process."""
-        if not self.is_in_place():
-            how = "replaced" if Path(self._path).exists() else "deleted or moved"
-            raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
+        if not self.is_same_file():
+            change = "replaced" if Path(self._path).exists() else "deleted or moved"
+            raise JournalError(f"the journal {self._path} was {change} while it was in use: put it back")
         if inode_of(self._path) in abandoned:
             raise JournalError(
                 f"a file beside the journal {self._path} was deleted and another process has a new one, or this "
                 "process was forked during a transaction: start this program again"
             )
 
-    def _wait_until_saved(self) -> None:
+    def _wait_for_wal_recovery(self) -> None:
         """Wait while another process still has deleted side files open.
 
         They may hold the newest commits, without which a tool could run twice.
         """
         path = Path(self._path)
         deadline = time.monotonic() + BUSY_TIMEOUT_S
-        if self._path == ":memory:" or not path.exists() or _is_over_a_network(path):
+        if self._path == ":memory:" or not path.exists() or _is_on_network_fs(path):
             return
         while has_unsaved_user(path, "-shm"):
             if time.monotonic() > deadline:
@@ -276,9 +276,9 @@ class _JournalConnection:
                     "its -wal or -shm file is missing, and another process still uses the journal. That process saves "
                     "its records when it writes or closes the journal, so do not kill it"
                 )
-            time.sleep(_BUSY_PAUSE_S)
+            time.sleep(_BUSY_RETRY_DELAY_S)
 
-    def _save_deleted_files(self) -> None:
+    def _recover_deleted_wal(self) -> None:
         """If a side file was deleted, copy its commits into the main file."""
         if (deleted := self._side_files.deleted()) is not None:
             log.warning("a file of the journal was deleted while it was in use", path=deleted)
@@ -286,34 +286,34 @@ class _JournalConnection:
 
     def _connect(self) -> None:
         """Open or create the file, and record the inodes so that a deletion can be detected."""
-        with ExitStack() as unless_it_opens:
+        with ExitStack() as cleanup_on_error:
             if self._path != ":memory:":
-                _create_for_owner(self._path)
+                _create_private_file(self._path)
             # isolation_level=None disables sqlite3's implicit transactions.
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
             )
-            unless_it_opens.callback(self._connection.close)
+            cleanup_on_error.callback(self._connection.close)
             self._configure()
-            unless_it_opens.pop_all()
+            cleanup_on_error.pop_all()
         self._side_files: SideFiles = SideFiles(self._connection, self._path, "")
         self._inode = inode_of(self._path)
         self._is_connected = True
-        self._unless_closed = weakref.finalize(self, self._side_files.abandon_if_outdated)
+        self._finalizer = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
     def _disconnect(self) -> None:
         self._side_files.close()
-        self._unless_closed.detach()
+        self._finalizer.detach()
         self._is_connected = False
 
     def _configure(self) -> None:
         """Validate the file, and set the pragmas that make commits survive a power failure."""
         execute = self._connection.execute
-        self._refuse_other_database(execute)  # first, so that another program's file is not changed
+        self._check_existing_schema(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
             revoke_read_access(self._path)
-        if self._path != ":memory:" and _is_over_a_network(Path(self._path)):
-            if not self.users:  # warn once, not on every reconnect
+        if self._path != ":memory:" and _is_on_network_fs(Path(self._path)):
+            if not self.journals:  # warn once, not on every reconnect
                 log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
             with suppress(sqlite3.OperationalError):  # another process uses a write-ahead log
                 execute("PRAGMA journal_mode = DELETE")
@@ -337,21 +337,21 @@ class _JournalConnection:
             except sqlite3.OperationalError as error:
                 if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
                     raise
-                time.sleep(_BUSY_PAUSE_S)
+                time.sleep(_BUSY_RETRY_DELAY_S)
             else:
                 return
 
     def _create_or_check_tables(self) -> None:
         """Create the tables of a new journal. Raises UsageError for a journal of another format."""
         with self.transaction() as execute:
-            if not self._refuse_other_database(execute):
-                for statement in TABLES:
+            if not self._check_existing_schema(execute):
+                for statement in SCHEMA_STATEMENTS:
                     execute(statement, {})
             ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
-        if version != FORMAT:
-            raise UsageError(f"the journal {self._path} has format {version}; this program knows {FORMAT}")
+        if version != FORMAT_VERSION:
+            raise UsageError(f"the journal {self._path} has format {version}; this program knows {FORMAT_VERSION}")
 
-    def _refuse_other_database(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
+    def _check_existing_schema(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
         """Return True for an existing journal and False for an empty database. Otherwise raise UsageError."""
         names = execute("SELECT name FROM sqlite_master").fetchall()
         if names and ("epochfence_journal_format",) not in names:
@@ -370,63 +370,63 @@ class _JournalConnection:
                 self._connection.execute("ROLLBACK")
             raise
 
-    def write_anew(self) -> None:
+    def vacuum(self) -> None:
         """Rebuild the file and truncate the WAL. Raises sqlite3.Error."""
         self._connection.execute("VACUUM")
         if self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
             raise sqlite3.OperationalError("another program is reading it")
 
-    def copy_log_back(self) -> None:
+    def checkpoint_if_due(self) -> None:
         """Checkpoint the WAL if it is too large or too old."""
         try:
-            length = Path(f"{self._path}-wal").stat().st_size
+            wal_bytes = Path(f"{self._path}-wal").stat().st_size
         except OSError:
             return  # there is no write-ahead log
-        if length < self._copy_back_at and time.monotonic() < self._copy_back_at_s:
+        if wal_bytes < self._checkpoint_at_bytes and time.monotonic() < self._checkpoint_at_s:
             return
-        self._copy_back_at_s = time.monotonic() + _LOG_S
+        self._checkpoint_at_s = time.monotonic() + _CHECKPOINT_INTERVAL_S
         with suppress(sqlite3.Error):  # the commit is durable anyway
-            self._connection.execute(f"PRAGMA busy_timeout = {_READERS_MS}")
+            self._connection.execute(f"PRAGMA busy_timeout = {_CHECKPOINT_TIMEOUT_MS}")
             ((is_busy, _, _),) = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-            self._copy_back_at = length + _LOG_BYTES if is_busy else _LOG_BYTES
+            self._checkpoint_at_bytes = wal_bytes + _CHECKPOINT_WAL_BYTES if is_busy else _CHECKPOINT_WAL_BYTES
         self._connection.execute(f"PRAGMA busy_timeout = {int(BUSY_TIMEOUT_S * 1000)}")
 
 
-class _JournalConnections:
+class _ConnectionRegistry:
     """This process's journal connections, one per file."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._all: weakref.WeakValueDictionary[str, _JournalConnection] = weakref.WeakValueDictionary()
+        self._connection_by_path: weakref.WeakValueDictionary[str, _JournalConnection] = weakref.WeakValueDictionary()
         sqlite_use.before_fork.append(self._before_fork)
-        os.register_at_fork(after_in_child=self._after_in_child)
+        os.register_at_fork(after_in_child=self._after_fork_in_child)
 
-    def at(self, path: str) -> _JournalConnection:
+    def get_or_create(self, path: str) -> _JournalConnection:
         """Return the shared connection for `path`. In-memory journals never share one."""
         if path == ":memory:":
             return _JournalConnection(path)
         with sqlite_use, self._lock:
-            connection = self._all.get(path)
-            if connection is None or not connection.is_in_place():
-                connection = self._all[path] = _JournalConnection(path)
+            connection = self._connection_by_path.get(path)
+            if connection is None or not connection.is_same_file():
+                connection = self._connection_by_path[path] = _JournalConnection(path)
             return connection
 
     def _before_fork(self) -> None:
         """Close each connection that is not in use, because a child must not inherit it."""
-        for connection in list(self._all.values()):
+        for connection in list(self._connection_by_path.values()):
             connection.close_before_fork()
 
-    def _after_in_child(self) -> None:
-        for connection in self._all.values():
+    def _after_fork_in_child(self) -> None:
+        for connection in self._connection_by_path.values():
             connection.abandon_if_inherited()
         self._lock = threading.Lock()
-        self._all = weakref.WeakValueDictionary()
+        self._connection_by_path = weakref.WeakValueDictionary()
 
 
-_connections = _JournalConnections()
+_connections = _ConnectionRegistry()
 
 
-def _absolute(path: str) -> str:
+def _resolve_path(path: str) -> str:
     """Return the real path, so that the WAL can still be found after the working directory changes."""
     if path == ":memory:":
         return path
@@ -436,13 +436,13 @@ def _absolute(path: str) -> str:
         raise UsageError(f"the journal {path} cannot be opened: {error}") from None
 
 
-def _create_for_owner(path: str) -> None:
+def _create_private_file(path: str) -> None:
     """Create the file with mode 0600 if it is missing. SQLite copies the mode to the side files."""
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
-def _is_over_a_network(path: Path) -> bool:
+def _is_on_network_fs(path: Path) -> bool:
     """Whether Linux lists a network file system for the path. False on other systems."""
     try:
         lines = _MOUNTS.read_text("utf-8", "surrogateescape").splitlines()
@@ -455,7 +455,7 @@ def _is_over_a_network(path: Path) -> bool:
         mount_point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))
         if resolved.is_relative_to(mount_point):
             innermost = max(innermost, (len(mount_point.parts), source.split()[0]))
-    return innermost[1] in _NETWORKED
+    return innermost[1] in _NETWORK_FILE_SYSTEMS
 
 
 class MemoryJournal(FileJournal):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
 from epochfence.system.threads import in_thread
@@ -16,10 +16,10 @@ log = Log()
 Item = TypeVar("Item")
 Value = TypeVar("Value")
 
-_MAX_ITEMS = 256
+_MAX_BATCH_SIZE = 256
 
 
-class Grouped(Generic[Item, Value]):
+class BatchWriter(Generic[Item, Value]):
     """Passes submitted items to the blocking function `write` in a thread, one batch at a time.
 
     `write` returns one value per item, or raises for the whole batch. A ClusterError, such as a full disk, is retried
@@ -28,55 +28,55 @@ class Grouped(Generic[Item, Value]):
 
     def __init__(self, write: Callable[[Sequence[Item]], Sequence[Value]]) -> None:
         self._write = write
-        self._waiting: deque[tuple[Item, asyncio.Future[Value]]] = deque()
-        self._writing: asyncio.Task[None] | None = None
+        self._pending: deque[tuple[Item, asyncio.Future[Value]]] = deque()
+        self._writer_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
 
-    async def do(self, item: Item) -> Value:
+    async def submit(self, item: Item) -> Value:
         """Wait until the item is written, and return its value or raise the error from `write`.
 
         If this is cancelled, the item may still be written.
         """
         loop = asyncio.get_running_loop()
-        written: asyncio.Future[Value] = loop.create_future()
-        self._waiting.append((item, written))
+        future: asyncio.Future[Value] = loop.create_future()
+        self._pending.append((item, future))
         if not self._is_writing():
-            self._writing = loop.create_task(self._write_all())
-        return await written
+            self._writer_task = loop.create_task(self._drain())
+        return await future
 
     async def close(self) -> None:
         """Stop retrying failed writes, and wait for the queue to drain."""
         self._closing.set()
-        while self._writing is not None and self._is_writing():
-            await asyncio.wait([self._writing])
+        while self._writer_task is not None and self._is_writing():
+            await asyncio.wait([self._writer_task])
         self._closing.clear()
 
     def _is_writing(self) -> bool:
         # Check `done()` too: a task cancelled before it starts never runs the `finally` that clears the attribute.
-        return self._writing is not None and not self._writing.done()
+        return self._writer_task is not None and not self._writer_task.done()
 
-    async def _write_all(self) -> None:
+    async def _drain(self) -> None:
         try:
-            while self._waiting:
-                group = [self._waiting.popleft() for _ in range(min(_MAX_ITEMS, len(self._waiting)))]
-                await self._write_group(group)
+            while self._pending:
+                batch = [self._pending.popleft() for _ in range(min(_MAX_BATCH_SIZE, len(self._pending)))]
+                await self._write_batch(batch)
         finally:
-            self._writing = None
+            self._writer_task = None
 
-    async def _write_group(self, group: list[tuple[Item, "asyncio.Future[Value]"]]) -> None:
+    async def _write_batch(self, batch: list[tuple[Item, "asyncio.Future[Value]"]]) -> None:
         try:
-            values = await self._write_until_it_works([item for item, _ in group])
+            values = await self._write_with_retry([item for item, _ in batch])
         except Exception as error:  # noqa: BLE001 - the callers get every error
-            for _, written in group:
-                if not written.done():
-                    written.set_exception(error)
+            for _, future in batch:
+                if not future.done():
+                    future.set_exception(error)
             return
-        for (_, written), value in zip(group, values, strict=True):
-            if not written.done():  # its caller may have been cancelled
-                written.set_result(value)
+        for (_, future), value in zip(batch, values, strict=True):
+            if not future.done():  # its caller may have been cancelled
+                future.set_result(value)
 
-    async def _write_until_it_works(self, items: list[Item]) -> Sequence[Value]:
-        pauses = pauses_s()
+    async def _write_with_retry(self, items: list[Item]) -> Sequence[Value]:
+        delays = retry_delays_s()
         while True:
             try:
                 return await in_thread(self._write, items)
@@ -85,4 +85,4 @@ class Grouped(Generic[Item, Value]):
                     raise
                 log.warning("the journal cannot be written at the moment", why=str(error))
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._closing.wait(), next(pauses))
+                    await asyncio.wait_for(self._closing.wait(), next(delays))

@@ -105,7 +105,7 @@ class DoneJournal(Positions, Protocol):
 
 
 @runtime_checkable
-class ErasesAnswers(Protocol):
+class SupportsErase(Protocol):
     """A StartJournal or DoneJournal that can erase results, which may contain personal data."""
 
     def erase(self, entries: Sequence[Any]) -> None:

@@ -18,7 +18,7 @@ class RecentDoneKeys:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._done: BoundedDict[str, Done] = BoundedDict(_MAX_KEYS)
+        self._entry_by_key: BoundedDict[str, Done] = BoundedDict(_MAX_KEYS)
 
     def done_keys(self, topic_id: str, name: str) -> "RecentDoneKeys":
         return self
@@ -32,12 +32,12 @@ class RecentDoneKeys:
     def done(self, keys: Sequence[str]) -> list[Done | None]:
         """Return each key's entry, or None if its undo has not completed or was evicted."""
         with self._lock:
-            return [self._done.get(key) for key in keys]
+            return [self._entry_by_key.get(key) for key in keys]
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
         """Record completed undos, and return the stored entry for each key. The first write wins."""
         with self._lock:
-            return [self._done.setdefault(entry.key, entry) for entry in done]
+            return [self._entry_by_key.setdefault(entry.key, entry) for entry in done]
 
     def forget(self, done_before_ms: int) -> int:
         """Do nothing: entries are evicted by count, not by age."""

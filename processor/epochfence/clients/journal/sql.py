@@ -16,10 +16,10 @@ from typing import Any, Literal, NamedTuple
 
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.statements import (
-    FORMAT,
-    TABLES,
+    FORMAT_VERSION,
+    SCHEMA_STATEMENTS,
     Execute,
-    Numbers,
+    OffsetStore,
     SqlDoneJournal,
     SqlStartJournal,
     StatementResult,
@@ -39,13 +39,13 @@ log = Log()
 _SETUP_LOCK = 0x65706F6368  # "epoch"
 """An advisory lock, so that only one process at a time creates the tables."""
 
-_DURABLE = "SELECT set_config('synchronous_commit', 'on', true)"
+_ENABLE_SYNC_COMMIT = "SELECT set_config('synchronous_commit', 'on', true)"
 """Set per transaction, because the database may default to acknowledging commits before they are durable."""
-_DURABLE_AND_WHERE = f"""{_DURABLE},
+_SYNC_COMMIT_AND_IDENTIFY = f"""{_ENABLE_SYNC_COMMIT},
     (SELECT system_identifier FROM pg_control_system()),
     CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END,
     (current_setting('synchronous_standby_names') <> '')::int"""
-_ASYNCHRONOUS_STANDBYS = """SELECT count(*) FROM pg_stat_replication
+_COUNT_ASYNC_STANDBYS = """SELECT count(*) FROM pg_stat_replication
     WHERE current_setting('synchronous_standby_names') = '' AND pid NOT IN
         (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"""
 
@@ -53,17 +53,17 @@ _ASYNCHRONOUS_STANDBYS = """SELECT count(*) FROM pg_stat_replication
 class _DatabaseServer(NamedTuple):
     """The identity and replication mode of a server, as integers so that an `OffsetStore` can hold them."""
 
-    system: int
+    system_id: int
     timeline: int
     is_synchronous: int
 
     def may_lose_writes_to(self, successor: "_DatabaseServer") -> bool:
         """Return whether `successor` is a different server and this one committed without waiting for a standby."""
-        is_same = (self.system, self.timeline) == (successor.system, successor.timeline)
+        is_same = (self.system_id, self.timeline) == (successor.system_id, successor.timeline)
         return not is_same and not self.is_synchronous
 
 
-class _OtherServerError(Exception):
+class _ServerChangedError(Exception):
     def __init__(self, server: _DatabaseServer) -> None:
         super().__init__(server)
         self.server = server
@@ -104,16 +104,16 @@ class SqlJournal:
         self._engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._transactions = SqlTransactions(self._engine)
         self._server: _DatabaseServer | None = None
-        self._last_server = Numbers("", "server")
+        self._stored_server = OffsetStore("", "server")
         self.losses = self.in_doubt_before_ms = 0
         try:
-            self._knows_server = self._transactions.run(_knows_server, patience_s=0)
-            version, asynchronous_standbys = self._transactions.run(self._create_tables, patience_s=0)
+            self._can_identify_server = self._transactions.run(_can_identify_server, retry_timeout_s=0)
+            version, async_standby_count = self._transactions.run(self._create_tables, retry_timeout_s=0)
         except SQLAlchemyError as error:
-            raise _journal_error(error) from None
-        if version != FORMAT:
-            raise UsageError(f"the journal in the database has format {version}; this program knows {FORMAT}")
-        if asynchronous_standbys and asynchronous_standby != "accept":
+            raise _to_journal_error(error) from None
+        if version != FORMAT_VERSION:
+            raise UsageError(f"the journal in the database has format {version}; this program knows {FORMAT_VERSION}")
+        if async_standby_count and asynchronous_standby != "accept":
             warning = (
                 "the journal's database has a standby and does not wait for it: after a failover a tool may run twice. "
                 "Set synchronous_standby_names, or asynchronous_standby='accept' if the standby never takes over"
@@ -129,13 +129,13 @@ class SqlJournal:
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
         ((has_tables,),) = execute("SELECT to_regclass('epochfence_journal_format') IS NOT NULL", {}).fetchall()
         if not has_tables:
-            for statement in TABLES:
+            for statement in SCHEMA_STATEMENTS:
                 execute(statement, {})
         ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
-        if not self._knows_server:
+        if not self._can_identify_server:
             return version, 0
-        ((asynchronous_standbys,),) = execute(_ASYNCHRONOUS_STANDBYS, {}).fetchall()
-        return version, asynchronous_standbys
+        ((async_standby_count,),) = execute(_COUNT_ASYNC_STANDBYS, {}).fetchall()
+        return version, async_standby_count
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
         """Open a gateway's journal, fencing any earlier process with the same `owner`."""
@@ -153,16 +153,16 @@ class SqlJournal:
         try:
             while True:
                 try:
-                    return self._transactions.run(partial(self._work, work))
-                except _OtherServerError as other:
-                    self.in_doubt_before_ms = self._transactions.run(partial(self._record_server, other.server))
-                    before = self._server
-                    if before is not None and before.may_lose_writes_to(other.server):
+                    return self._transactions.run(partial(self._run_durably, work))
+                except _ServerChangedError as change:
+                    self.in_doubt_before_ms = self._transactions.run(partial(self._record_server, change.server))
+                    previous = self._server
+                    if previous is not None and previous.may_lose_writes_to(change.server):
                         self.losses += 1
                     # Assign this last: other threads proceed as soon as they see the new server.
-                    self._server = other.server
+                    self._server = change.server
         except SQLAlchemyError as error:
-            raise _journal_error(error) from None
+            raise _to_journal_error(error) from None
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
@@ -172,20 +172,20 @@ class SqlJournal:
         """
         try:
             with self._engine.begin() as connection:
-                connection.execute(text(_DURABLE))
+                connection.execute(text(_ENABLE_SYNC_COMMIT))
                 yield partial(_execute, connection)
         except SQLAlchemyError as error:
-            raise _journal_error(error) from None
+            raise _to_journal_error(error) from None
 
-    def _work(self, work: Callable[[Execute], Value], connection: Connection) -> Value:
+    def _run_durably(self, work: Callable[[Execute], Value], connection: Connection) -> Value:
         """Run `work` with synchronous commit enabled. Raises _ServerChangedError after a failover."""
         execute = partial(_execute, connection)
-        if not self._knows_server:
-            execute(_DURABLE, {})
+        if not self._can_identify_server:
+            execute(_ENABLE_SYNC_COMMIT, {})
             return work(execute)
-        ((_, *server_facts),) = execute(_DURABLE_AND_WHERE, {}).fetchall()
-        if None not in server_facts and _DatabaseServer(*server_facts) != self._server:
-            raise _OtherServerError(_DatabaseServer(*server_facts))
+        ((_, *server_fields),) = execute(_SYNC_COMMIT_AND_IDENTIFY, {}).fetchall()
+        if None not in server_fields and _DatabaseServer(*server_fields) != self._server:
+            raise _ServerChangedError(_DatabaseServer(*server_fields))
         return work(execute)
 
     def _record_server(self, server: _DatabaseServer, connection: Connection) -> int:
@@ -193,22 +193,22 @@ class SqlJournal:
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
         # Keys 0 to 2 hold the fields of `_DatabaseServer`, and key 3 holds `in_doubt_before_ms`.
-        stored = self._last_server.read(execute)
-        *last_facts, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
-        last_server = _DatabaseServer(*last_facts)
-        if last_server.system and last_server.may_lose_writes_to(server):
+        stored = self._stored_server.read(execute)
+        *last_fields, in_doubt_before_ms = (stored.get(index, 0) for index in range(4))
+        last_server = _DatabaseServer(*last_fields)
+        if last_server.system_id and last_server.may_lose_writes_to(server):
             in_doubt_before_ms = wall_clock_ms()
             log.warning("another database server has taken over, and may lack the newest starts of the journal")
-        self._last_server.write(execute, dict(enumerate((*server, in_doubt_before_ms))))
+        self._stored_server.write(execute, dict(enumerate((*server, in_doubt_before_ms))))
         return in_doubt_before_ms
 
 
-def _knows_server(connection: Connection) -> bool:
+def _can_identify_server(connection: Connection) -> bool:
     """Probe for the system functions used here, which some PostgreSQL-compatible databases do not have."""
     try:
         with connection.begin_nested():
-            connection.execute(text(_DURABLE_AND_WHERE))
-            connection.execute(text(_ASYNCHRONOUS_STANDBYS))
+            connection.execute(text(_SYNC_COMMIT_AND_IDENTIFY))
+            connection.execute(text(_COUNT_ASYNC_STANDBYS))
     except DBAPIError as error:
         if error.connection_invalidated:
             raise
@@ -216,10 +216,10 @@ def _knows_server(connection: Connection) -> bool:
     return True
 
 
-def _execute(connection: Connection, statement: str, values: Mapping[str, Any]) -> StatementResult:
-    return connection.execute(text(statement), dict(values))
+def _execute(connection: Connection, statement: str, params: Mapping[str, Any]) -> StatementResult:
+    return connection.execute(text(statement), dict(params))
 
 
-def _journal_error(error: SQLAlchemyError) -> JournalError:
+def _to_journal_error(error: SQLAlchemyError) -> JournalError:
     # Later lines would leak the statement's parameters. Callers raise this `from None` for the same reason.
     return JournalError(f"the journal's database: {str(error).splitlines()[0]}")

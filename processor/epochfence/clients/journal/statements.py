@@ -24,9 +24,9 @@ from epochfence.protocol.vocabulary import Outcome
 
 Value = TypeVar("Value")
 
-FORMAT = 1
+FORMAT_VERSION = 1
 
-TABLES = (
+SCHEMA_STATEMENTS = (
     "CREATE TABLE epochfence_journal_format (version BIGINT NOT NULL)",
     """CREATE TABLE epochfence_journal_owners (
         topic_id TEXT NOT NULL, runner TEXT NOT NULL, owner TEXT NOT NULL,
@@ -52,19 +52,19 @@ TABLES = (
         topic_id TEXT NOT NULL, reader TEXT NOT NULL, partition_number BIGINT NOT NULL,
         next_offset BIGINT NOT NULL,
         PRIMARY KEY (topic_id, reader, partition_number))""",
-    f"INSERT INTO epochfence_journal_format (version) VALUES ({FORMAT})",
+    f"INSERT INTO epochfence_journal_format (version) VALUES ({FORMAT_VERSION})",
 )
 
-_ERASE_ANSWER = "UPDATE epochfence_journal_starts SET payload = NULL, event_id = ''"
+_ERASE_RESULT = "UPDATE epochfence_journal_starts SET payload = NULL, event_id = ''"
 """The event_id is erased too, because it may contain an error message."""
 ERASE_BODIES = (
-    f"{_ERASE_ANSWER} WHERE settled_at_ms < :before_ms",
+    f"{_ERASE_RESULT} WHERE settled_at_ms < :before_ms",
     "UPDATE epochfence_journal_done SET payload = NULL WHERE done_at_ms < :before_ms",
 )
 
-_OWN = "topic_id = :topic_id AND runner = :runner"
-_TOKEN = f"{_OWN} AND call_id = :call_id AND incarnation = :incarnation AND epoch = :epoch"
-_ENTRY = (
+_MATCH_RUNNER = "topic_id = :topic_id AND runner = :runner"
+_MATCH_TOKEN = f"{_MATCH_RUNNER} AND call_id = :call_id AND incarnation = :incarnation AND epoch = :epoch"
+_SELECT_ENTRY = (
     "SELECT call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload FROM epochfence_journal_starts"
 )
 
@@ -83,7 +83,7 @@ class StatementResult(Protocol):
 Execute = Callable[[str, Mapping[str, Any]], StatementResult]
 
 
-class Store(Protocol):
+class JournalStore(Protocol):
     """The database behind a journal: `FileJournal` or `SqlJournal`."""
 
     @property
@@ -104,14 +104,18 @@ class Store(Protocol):
 class SqlStartJournal:
     """One gateway's journal of tool starts. Creating it fences any earlier process with the same `owner`."""
 
-    def __init__(self, store: Store, topic_id: str, runner: str, owner: str) -> None:
+    def __init__(self, store: JournalStore, topic_id: str, runner: str, owner: str) -> None:
         self._store = store
-        self._own = {"topic_id": topic_id, "runner": _name("runner", runner), "owner": _name("owner", owner)}
-        self._positions = Numbers(topic_id, f"starts/{len(runner)}/{runner}/{owner}")
-        self._owed: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
+        self._owner_params = {
+            "topic_id": topic_id,
+            "runner": _validate_name("runner", runner),
+            "owner": _validate_name("owner", owner),
+        }
+        self._positions = OffsetStore(topic_id, f"starts/{len(runner)}/{runner}/{owner}")
+        self._unsettled: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
         """Unsettled starts and their results, kept in memory so that they can be rewritten after a failover."""
         self._generation: int = store.run(self._take_over)
-        self._losses = store.losses
+        self._handled_losses = store.losses
         self._in_doubt_before_ms = store.in_doubt_before_ms
 
     def _take_over(self, execute: Execute) -> int:
@@ -119,11 +123,15 @@ class SqlStartJournal:
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, 0) ON CONFLICT DO NOTHING",
-            self._own,
+            self._owner_params,
         )
-        whose = f"{_OWN} AND owner = :owner"
-        execute(f"UPDATE epochfence_journal_owners SET generation = generation + 1 WHERE {whose}", self._own)
-        rows = execute(f"SELECT generation FROM epochfence_journal_owners WHERE {whose}", self._own).fetchall()
+        match_owner = f"{_MATCH_RUNNER} AND owner = :owner"
+        execute(
+            f"UPDATE epochfence_journal_owners SET generation = generation + 1 WHERE {match_owner}", self._owner_params
+        )
+        rows = execute(
+            f"SELECT generation FROM epochfence_journal_owners WHERE {match_owner}", self._owner_params
+        ).fetchall()
         return int(rows[0][0])
 
     def positions(self) -> dict[int, int]:
@@ -132,17 +140,20 @@ class SqlStartJournal:
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
         """Save new offsets for these partitions."""
-        self._run(lambda execute: self._positions.write(execute, next_offsets))
+        self._run_as_owner(lambda execute: self._positions.write(execute, next_offsets))
 
     def unsettled(self) -> list[Entry]:
         """Return this owner's unsettled entries."""
 
         def read(execute: Execute) -> list[Entry]:
-            rows = execute(f"{_ENTRY} WHERE {_OWN} AND owner = :owner AND settled_at_ms IS NULL", self._own)
-            return [_entry(row) for row in rows.fetchall()]
+            rows = execute(
+                f"{_SELECT_ENTRY} WHERE {_MATCH_RUNNER} AND owner = :owner AND settled_at_ms IS NULL",
+                self._owner_params,
+            )
+            return [_row_to_entry(row) for row in rows.fetchall()]
 
-        entries = self._run(read)
-        self._owed |= {_key(start): (start, answer) for start, _, answer in entries}
+        entries = self._run_as_owner(read)
+        self._unsettled |= {_start_key(start): (start, result) for start, _, result in entries}
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
@@ -150,34 +161,37 @@ class SqlStartJournal:
 
         A start dispatched before a failover is both recorded and returned, because an earlier one may have been lost.
         """
-        tries = 0
+        attempts = 0
 
         def record(execute: Execute) -> list[Entry | None]:
-            nonlocal tries
-            tries += 1
+            nonlocal attempts
+            attempts += 1
             existing: dict[int, Entry | None] = {}
             # Insert in (call_id, token) order to avoid deadlocks between gateways.
-            for number in sorted(range(len(starts)), key=lambda number: starts[number][:2]):
-                existing[number] = self._begin(execute, starts[number], tries > 1)
-            return [existing[number] for number in range(len(starts))]
+            for index in sorted(range(len(starts)), key=lambda index: starts[index][:2]):
+                existing[index] = self._record_start(execute, starts[index], attempts > 1)
+            return [existing[index] for index in range(len(starts))]
 
-        entries = self._run(record)
+        entries = self._run_as_owner(record)
         for start, entry in zip(starts, entries, strict=True):
             if entry is None or entry.start is start:
-                self._owed[_key(start)] = start, None
+                self._unsettled[_start_key(start)] = start, None
         return entries
 
-    def _begin(self, execute: Execute, start: Start, again: bool) -> Entry | None:
+    def _record_start(self, execute: Execute, start: Start, is_retry: bool) -> Entry | None:
         """Record one start. See `begin` for the return value."""
         while not self._insert(execute, start):
             # Its owner may have deleted the entry between the two statements. Then the insert is retried.
-            for row in execute(f"{_ENTRY} WHERE {_TOKEN}", self._values(start)).fetchall():
-                entry = _entry(row)
-                if again and (entry.start.execution_id, entry.owner) == (start.execution_id, self._own["owner"]):
+            for row in execute(f"{_SELECT_ENTRY} WHERE {_MATCH_TOKEN}", self._start_params(start)).fetchall():
+                entry = _row_to_entry(row)
+                if is_retry and (entry.start.execution_id, entry.owner) == (
+                    start.execution_id,
+                    self._owner_params["owner"],
+                ):
                     return None  # the previous attempt committed, but its acknowledgement was lost
                 return entry
         if (start.released_at_ms or 0) < self._in_doubt_before_ms:
-            return Entry(start, self._own["owner"], None)
+            return Entry(start, self._owner_params["owner"], None)
         return None
 
     def _insert(self, execute: Execute, start: Start) -> bool:
@@ -187,7 +201,7 @@ class SqlStartJournal:
             "(topic_id, runner, call_id, incarnation, epoch, owner, execution_id) "
             "VALUES (:topic_id, :runner, :call_id, :incarnation, :epoch, :owner, :execution_id) ON CONFLICT DO NOTHING"
         )
-        return bool(execute(insert, {**self._values(start), "execution_id": start.execution_id}).rowcount)
+        return bool(execute(insert, {**self._start_params(start), "execution_id": start.execution_id}).rowcount)
 
     def begin_again(self, start: Start) -> None:
         """Assign a new execution_id to this owner's entry. Raises UsageError if it is missing or has a result."""
@@ -195,42 +209,42 @@ class SqlStartJournal:
         def record(execute: Execute) -> None:
             updated = execute(
                 "UPDATE epochfence_journal_starts SET execution_id = :execution_id "
-                f"WHERE {_TOKEN} AND owner = :owner AND outcome IS NULL",
-                {**self._values(start), "execution_id": start.execution_id},
+                f"WHERE {_MATCH_TOKEN} AND owner = :owner AND outcome IS NULL",
+                {**self._start_params(start), "execution_id": start.execution_id},
             )
             if not updated.rowcount:
                 raise UsageError(f"call {start.call_id!r}: no start under {start.token} waits for its answer here")
 
-        self._run(record)
-        self._owed[_key(start)] = start, None
+        self._run_as_owner(record)
+        self._unsettled[_start_key(start)] = start, None
 
     def answer(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> None:
         """Record results. Raises UsageError for a start that this owner did not record."""
 
         def record(execute: Execute) -> None:
-            for start, answer in answers:
+            for start, result in answers:
                 # After a lossy failover the row may belong to another owner, but this one still sends its result.
-                if not self._answer(execute, start, answer) and not self._owes(start):
+                if not self._store_result(execute, start, result) and not self._is_unsettled(start):
                     raise UsageError(f"call {start.call_id!r}: execution {start.execution_id} was not started here")
 
-        self._run(record)
-        self._owed |= {_key(start): (start, answer) for start, answer in answers}
+        self._run_as_owner(record)
+        self._unsettled |= {_start_key(start): (start, result) for start, result in answers}
 
-    def _owes(self, start: Start) -> bool:
-        owed = self._owed.get(_key(start))
-        return owed is not None and owed[0].execution_id == start.execution_id
+    def _is_unsettled(self, start: Start) -> bool:
+        unsettled = self._unsettled.get(_start_key(start))
+        return unsettled is not None and unsettled[0].execution_id == start.execution_id
 
-    def _answer(self, execute: Execute, start: Start, answer: RecordedAnswer) -> bool:
+    def _store_result(self, execute: Execute, start: Start, result: RecordedAnswer) -> bool:
         """Write the result to the start's row. Return False if this owner has no such row."""
         updated = execute(
             "UPDATE epochfence_journal_starts SET event_id = :event_id, outcome = :outcome, payload = :payload "
-            f"WHERE {_TOKEN} AND owner = :owner AND execution_id = :execution_id",
+            f"WHERE {_MATCH_TOKEN} AND owner = :owner AND execution_id = :execution_id",
             {
-                **self._values(start),
+                **self._start_params(start),
                 "execution_id": start.execution_id,
-                "event_id": answer.event_id,
-                "outcome": str(answer.outcome),
-                "payload": answer.payload,
+                "event_id": result.event_id,
+                "outcome": str(result.outcome),
+                "payload": result.payload,
             },
         )
         return bool(updated.rowcount)
@@ -242,59 +256,61 @@ class SqlStartJournal:
             for start in starts:
                 execute(
                     "UPDATE epochfence_journal_starts SET settled_at_ms = :now_ms "
-                    f"WHERE {_TOKEN} AND owner = :owner AND settled_at_ms IS NULL",
-                    {**self._values(start), "now_ms": now_ms},
+                    f"WHERE {_MATCH_TOKEN} AND owner = :owner AND settled_at_ms IS NULL",
+                    {**self._start_params(start), "now_ms": now_ms},
                 )
 
-        self._run(record)
+        self._run_as_owner(record)
         for start in starts:
-            self._owed.pop(_key(start), None)
+            self._unsettled.pop(_start_key(start), None)
 
     def erase(self, entries: Sequence[Start]) -> None:
         """Erase the results of these settled starts, which may contain personal data. The entries remain."""
-        statement = f"{_ERASE_ANSWER} WHERE {_TOKEN} AND owner = :owner AND settled_at_ms IS NOT NULL"
-        self._run(lambda execute: [execute(statement, self._values(start)) for start in entries])
+        statement = f"{_ERASE_RESULT} WHERE {_MATCH_TOKEN} AND owner = :owner AND settled_at_ms IS NOT NULL"
+        self._run_as_owner(lambda execute: [execute(statement, self._start_params(start)) for start in entries])
 
     def forget(self, settled_before_ms: int) -> int:
         """Delete this owner's entries settled before this time, and return the count."""
-        statement = (
-            f"DELETE FROM epochfence_journal_starts WHERE {_OWN} AND owner = :owner AND settled_at_ms < :before_ms"
+        statement = f"DELETE FROM epochfence_journal_starts WHERE {_MATCH_RUNNER} AND owner = :owner AND settled_at_ms < :before_ms"
+        return self._run_as_owner(
+            lambda execute: execute(statement, {**self._owner_params, "before_ms": settled_before_ms}).rowcount
         )
-        return self._run(lambda execute: execute(statement, {**self._own, "before_ms": settled_before_ms}).rowcount)
 
-    def _run(self, work: Callable[[Execute], Value]) -> Value:
+    def _run_as_owner(self, work: Callable[[Execute], Value]) -> Value:
         """Run `work` in a transaction that locks the owner's row.
 
         Raises FencedError if another process has taken over the name.
         """
-        losses = self._losses
+        losses = self._handled_losses
 
         def locked_work(execute: Execute) -> Value:
             nonlocal losses
             losses = self._store.losses
-            if losses != self._losses:
-                self._record_again(execute)
+            if losses != self._handled_losses:
+                self._restore_after_failover(execute)
             self._lock_owner(execute)
             return work(execute)
 
         value = self._store.run(locked_work)
-        self._losses = losses
+        self._handled_losses = losses
         return value
 
-    def _record_again(self, execute: Execute) -> None:
+    def _restore_after_failover(self, execute: Execute) -> None:
         """Rewrite the owner's row and its unsettled starts, which the new server may be missing."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "
             "DO UPDATE SET generation = excluded.generation "
             "WHERE epochfence_journal_owners.generation < excluded.generation",
-            {**self._own, "generation": self._generation},
+            {**self._owner_params, "generation": self._generation},
         )
-        for start, answer in list(self._owed.values()):
+        for start, result in list(self._unsettled.values()):
             self._insert(execute, start)
-            if answer is not None:
-                self._answer(execute, start, answer)
-        owners = execute(f"SELECT owner FROM epochfence_journal_owners WHERE {_OWN}", self._own).fetchall()
+            if result is not None:
+                self._store_result(execute, start, result)
+        owners = execute(
+            f"SELECT owner FROM epochfence_journal_owners WHERE {_MATCH_RUNNER}", self._owner_params
+        ).fetchall()
         if len(owners) > 1:
             self._in_doubt_before_ms = self._store.in_doubt_before_ms
 
@@ -303,29 +319,29 @@ class SqlStartJournal:
 
         Raises FencedError if another process has taken over the name.
         """
-        held = execute(
-            f"UPDATE epochfence_journal_owners SET generation = generation WHERE {_OWN} AND owner = :owner "
+        updated = execute(
+            f"UPDATE epochfence_journal_owners SET generation = generation WHERE {_MATCH_RUNNER} AND owner = :owner "
             "AND generation = :generation",
-            {**self._own, "generation": self._generation},
+            {**self._owner_params, "generation": self._generation},
         )
-        if not held.rowcount:
+        if not updated.rowcount:
             raise FencedError(
-                f"another process has taken over the name {self._own['owner']!r} for runner {self._own['runner']!r}. "
+                f"another process has taken over the name {self._owner_params['owner']!r} for runner {self._owner_params['runner']!r}. "
                 "Give each gateway a name of its own"
             )
 
-    def _values(self, start: Start) -> dict[str, Any]:
+    def _start_params(self, start: Start) -> dict[str, Any]:
         incarnation, epoch = start.token
-        return {**self._own, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
+        return {**self._owner_params, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
 
 
 class SqlDoneJournal:
     """Completed undos by compensation key. All compensators of a topic share them, but not their positions."""
 
-    def __init__(self, store: Store, topic_id: str, name: str) -> None:
+    def __init__(self, store: JournalStore, topic_id: str, name: str) -> None:
         self._store = store
         self._topic_id = topic_id
-        self._positions = Numbers(topic_id, f"done/{_name('name', name)}")
+        self._positions = OffsetStore(topic_id, f"done/{_validate_name('name', name)}")
 
     def positions(self) -> dict[int, int]:
         """Return the offset at which to resume each partition after a restart."""
@@ -343,7 +359,7 @@ class SqlDoneJournal:
         """Record completed undos, and return the stored entry for each key. The first write wins."""
 
         def record(execute: Execute) -> list[Done]:
-            first_of_key: dict[str, Done] = {}
+            stored_by_key: dict[str, Done] = {}
             for entry in sorted(done, key=lambda entry: entry.key):  # a fixed order avoids deadlocks
                 execute(
                     "INSERT INTO epochfence_journal_done (topic_id, key, execution_id, payload, done_at_ms) "
@@ -356,24 +372,24 @@ class SqlDoneJournal:
                         "now_ms": now_ms,
                     },
                 )
-                first = self._read_done(execute, entry.key)
-                assert first is not None, "it was there, or was inserted"
-                first_of_key[entry.key] = first
-            return [first_of_key[entry.key] for entry in done]
+                stored = self._read_done(execute, entry.key)
+                assert stored is not None, "it was there, or was inserted"
+                stored_by_key[entry.key] = stored
+            return [stored_by_key[entry.key] for entry in done]
 
         return self._store.run(record)
 
     def forget(self, done_before_ms: int) -> int:
         """Delete entries completed before this time, and return the count."""
         statement = "DELETE FROM epochfence_journal_done WHERE topic_id = :topic_id AND done_at_ms < :before_ms"
-        before = {"topic_id": self._topic_id, "before_ms": done_before_ms}
-        return self._store.run(lambda execute: execute(statement, before).rowcount)
+        params = {"topic_id": self._topic_id, "before_ms": done_before_ms}
+        return self._store.run(lambda execute: execute(statement, params).rowcount)
 
     def erase(self, entries: Sequence[str]) -> None:
         """Erase the payloads of these keys, which may contain personal data. The entries remain."""
         statement = "UPDATE epochfence_journal_done SET payload = NULL WHERE topic_id = :topic_id AND key = :key"
-        values = [{"topic_id": self._topic_id, "key": key.encode()} for key in sorted(entries)]
-        self._store.run(lambda execute: [execute(statement, of_key) for of_key in values])
+        param_sets = [{"topic_id": self._topic_id, "key": key.encode()} for key in sorted(entries)]
+        self._store.run(lambda execute: [execute(statement, params) for params in param_sets])
 
     def _read_done(self, execute: Execute, key: str) -> Done | None:
         rows = execute(
@@ -382,54 +398,54 @@ class SqlDoneJournal:
         ).fetchall()
         if not rows:
             return None
-        return Done(key, rows[0][0], _bytes(rows[0][1]))
+        return Done(key, rows[0][0], _to_bytes(rows[0][1]))
 
 
-class Numbers:
+class OffsetStore:
     """A reader's persistent map of partition to next offset. `sql.py` also stores the server identity in one."""
 
     def __init__(self, topic_id: str, reader: str) -> None:
-        self._reader = {"topic_id": topic_id, "reader": reader}
+        self._reader_params = {"topic_id": topic_id, "reader": reader}
 
     def read(self, execute: Execute) -> dict[int, int]:
         rows = execute(
             "SELECT partition_number, next_offset FROM epochfence_journal_positions "
             "WHERE topic_id = :topic_id AND reader = :reader",
-            self._reader,
+            self._reader_params,
         )
         return dict(rows.fetchall())
 
     def write(self, execute: Execute, next_offsets: Mapping[int, int]) -> None:
-        for number, next_offset in sorted(next_offsets.items()):
+        for partition, next_offset in sorted(next_offsets.items()):
             execute(
                 "INSERT INTO epochfence_journal_positions (topic_id, reader, partition_number, next_offset) "
                 "VALUES (:topic_id, :reader, :number, :next_offset) "
                 "ON CONFLICT (topic_id, reader, partition_number) DO UPDATE SET next_offset = excluded.next_offset",
-                {**self._reader, "number": number, "next_offset": next_offset},
+                {**self._reader_params, "number": partition, "next_offset": next_offset},
             )
 
 
-def _key(start: Start) -> tuple[str, FenceToken]:
+def _start_key(start: Start) -> tuple[str, FenceToken]:
     return start.call_id, start.token
 
 
-def _entry(row: Sequence[Any]) -> Entry:
+def _row_to_entry(row: Sequence[Any]) -> Entry:
     call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload = row
     start = Start(bytes(call_id).decode(), FenceToken(incarnation, epoch), execution_id)
-    answer = None
+    result = None
     if outcome is not None:
-        answer = RecordedAnswer(event_id, Outcome(outcome), _bytes(payload))
-    return Entry(start, owner, answer)
+        result = RecordedAnswer(event_id, Outcome(outcome), _to_bytes(payload))
+    return Entry(start, owner, result)
 
 
-def _bytes(value: Any) -> bytes | None:
+def _to_bytes(value: Any) -> bytes | None:
     """Convert a binary column, which some drivers return as a memoryview."""
     if value is None:
         return None
     return bytes(value)
 
 
-def _name(what: str, name: str) -> str:
+def _validate_name(label: str, name: str) -> str:
     if not name or "\0" in name:
-        raise UsageError(f"the {what} of a journal is empty, or has a NUL in it")
+        raise UsageError(f"the {label} of a journal is empty, or has a NUL in it")
     return name

@@ -12,87 +12,87 @@ from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.wire.routing import key_of
 
-_UNTAKEN_MAX = 10_000
+_MAX_BUFFERED = 10_000
 
 
-class Watches:
+class WatchRegistry:
     """All watches of one connection. Use it only in the event loop's thread."""
 
     def __init__(self) -> None:
-        self._of_key: dict[bytes, list[CallWatch]] = {}
+        self._watches_by_key: dict[bytes, list[CallWatch]] = {}
         self._failure: Exception | None = None
 
     def watch(self, call_id: str) -> "CallWatch":
         """Subscribe to the call's future decisions."""
         watch = CallWatch(self, key_of(call_id))
-        self._of_key.setdefault(watch.key, []).append(watch)
+        self._watches_by_key.setdefault(watch.key, []).append(watch)
         if self._failure is not None:
             watch.fail(self._failure)
         return watch
 
-    def wants(self, key: bytes | None) -> bool:
-        return key in self._of_key
+    def is_watched(self, key: bytes | None) -> bool:
+        return key in self._watches_by_key
 
     def deliver(self, key: bytes | None, decision: CommittedDecision) -> None:
-        for watch in self._of_key.get(key or b"", ()):
+        for watch in self._watches_by_key.get(key or b"", ()):
             watch.take(decision)
 
     def fail(self, error: Exception) -> None:
         """Fail all current and future watches with this error."""
         self._failure = self._failure or error
-        for watches in self._of_key.values():
+        for watches in self._watches_by_key.values():
             for watch in watches:
                 watch.fail(error)
 
-    def end(self, watch: "CallWatch") -> None:
-        watches = self._of_key.get(watch.key, [])
+    def remove(self, watch: "CallWatch") -> None:
+        watches = self._watches_by_key.get(watch.key, [])
         if watch in watches:
             watches.remove(watch)
         if not watches:
-            self._of_key.pop(watch.key, None)
+            self._watches_by_key.pop(watch.key, None)
 
 
 class CallWatch:
     """A subscription to one call's committed decisions. As a context manager, it unsubscribes on exit."""
 
-    def __init__(self, watches: Watches, key: bytes) -> None:
+    def __init__(self, watches: WatchRegistry, key: bytes) -> None:
         self.key = key
-        self._watches = watches
-        self._untaken: deque[CommittedDecision] = deque()
+        self._registry = watches
+        self._buffer: deque[CommittedDecision] = deque()
         self._failure: Exception | None = None
-        self._waiting: list[asyncio.Future[None]] = []
+        self._waiters: list[asyncio.Future[None]] = []
         """Bare futures, because an asyncio.Event would cost about 5% of a call's time."""
 
     def __enter__(self) -> "CallWatch":
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._watches.end(self)
+        self._registry.remove(self)
 
     @property
     def would_wait(self) -> bool:
         """Whether `next` would block."""
-        return not self._untaken and self._failure is None
+        return not self._buffer and self._failure is None
 
     async def next(self) -> CommittedDecision:
         """Wait for the next decision. A failed watch raises its error once the buffer is empty."""
-        while not self._untaken:
+        while not self._buffer:
             if self._failure is not None:
                 raise self._failure
-            changed = asyncio.get_running_loop().create_future()
-            self._waiting.append(changed)
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
             try:
-                await changed
+                await waiter
             finally:
-                self._waiting.remove(changed)
-        return self._untaken.popleft()
+                self._waiters.remove(waiter)
+        return self._buffer.popleft()
 
     def take(self, decision: CommittedDecision) -> None:
         """Buffer a decision, or fail the watch if the buffer is full."""
-        if len(self._untaken) >= _UNTAKEN_MAX:
-            self.fail(ClusterError(f"more than {_UNTAKEN_MAX:,} decisions about one call wait to be looked at"))
+        if len(self._buffer) >= _MAX_BUFFERED:
+            self.fail(ClusterError(f"more than {_MAX_BUFFERED:,} decisions about one call wait to be looked at"))
         if self._failure is None:  # after an error a decision may be missing
-            self._untaken.append(decision)
+            self._buffer.append(decision)
             self._wake()
 
     def fail(self, error: Exception) -> None:
@@ -101,6 +101,6 @@ class CallWatch:
         self._wake()
 
     def _wake(self) -> None:
-        for changed in self._waiting:
-            if not changed.done():
-                changed.set_result(None)
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)

@@ -19,7 +19,7 @@ from epochfence.system.threads import in_thread
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
 
-    from epochfence.clients.reading.sql_view import Handler, ViewPositions
+    from epochfence.clients.reading.sql_view import Handler, SqlView
 else:
     Engine = lazy_type("sqlalchemy", "Engine")
     Handler = lazy_type("epochfence.clients.reading.sql_view", "Handler")
@@ -27,17 +27,17 @@ else:
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 
-BATCH_MAX = 500
+MAX_BATCH_SIZE = 500
 """The largest number of decisions in one transaction."""
 
 
-class SharedBatches(Protocol):
+class GroupReader(Protocol):
     """Reads decisions from the partitions that a consumer group has assigned to this process."""
 
     async def next(self) -> Batch:
         """Poll for up to 100 ms. Raises ClusterError or LogError."""
 
-    async def read_from_positions(self) -> None:
+    async def seek_to_stored_offsets(self) -> None:
         """Reload the stored offsets and resume from them."""
 
     async def close(self) -> None:
@@ -45,10 +45,10 @@ class SharedBatches(Protocol):
 
 
 @runtime_checkable
-class SharesReading(Protocol):
+class SupportsGroupReading(Protocol):
     """A connection that supports consumer groups."""
 
-    def share(self, group: str, positions_of: Callable[[Sequence[int]], Mapping[int, int]]) -> SharedBatches:
+    def share(self, group: str, positions_of: Callable[[Sequence[int]], Mapping[int, int]]) -> GroupReader:
         """Join a consumer group. `positions_of` returns the start offsets for the assigned partitions."""
 
 
@@ -75,7 +75,7 @@ class Decisions:
 
     def __init__(self, connection: Connection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
-        self._wanted = wanted
+        self._filter = wanted
 
     async def read(
         self, start: Mapping[int, int] | None = None, *, follow: bool = True
@@ -86,10 +86,10 @@ class Decisions:
         committed when reading started. Raises ClusterError if the cluster rejects the read, and LogError if decisions
         are missing or unreadable.
         """
-        async with _reading(self._connection, start or {}) as batches:
+        async with _open_batches(self._connection, start or {}) as batches:
             async for batch in batches:
                 for committed in batch.decisions:
-                    if self._wanted.fits(committed.decision):
+                    if self._filter.fits(committed.decision):
                         yield committed
                 if batch.caught_up and not follow:
                     return
@@ -114,48 +114,48 @@ class Decisions:
         - UsageError if `view` is empty, the engine is in AUTOCOMMIT, or `shared` is used without `follow`
         - ClusterError if the cluster rejects the read
         """
-        from epochfence.clients.reading.sql_view import ViewPositions
+        from epochfence.clients.reading.sql_view import SqlView
 
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
         topic = f"{connection.prefix}decisions"
         topic_id = connection.decisions_topic_id
-        stored_view = ViewPositions(engine, view, topic, topic_id, handler, self._wanted)
-        await _in_thread_to_the_end(stored_view.create)
+        sql_view = SqlView(engine, view, topic, topic_id, handler, self._filter)
+        await _run_in_thread_shielded(sql_view.create_table)
         try:
-            if shared and isinstance(connection, SharesReading):
-                await self._apply_shared(stored_view, connection.share(view, stored_view.positions))
+            if shared and isinstance(connection, SupportsGroupReading):
+                await self._apply_shared(sql_view, connection.share(view, sql_view.load_offsets))
             else:
-                await self._apply_all(stored_view, follow)
+                await self._apply_all(sql_view, follow)
         except LogError as error:
-            raise LogError(f"{error}. {stored_view.describe_positions()}") from None
+            raise LogError(f"{error}. {sql_view.describe_positions()}") from None
 
-    async def _apply_all(self, view: "ViewPositions", follow: bool) -> None:
+    async def _apply_all(self, view: "SqlView", follow: bool) -> None:
         """Apply the decisions of all partitions, starting at the stored offsets."""
-        numbers = range(self._connection.partition_count)
+        partitions = range(self._connection.partition_count)
         while True:
-            positions = await _in_thread_to_the_end(view.positions, numbers)
-            async with _reading(self._connection, positions) as batches:
+            positions = await _run_in_thread_shielded(view.load_offsets, partitions)
+            async with _open_batches(self._connection, positions) as batches:
                 async for batch in batches:
-                    if not await _in_thread_to_the_end(_apply_batch, view, batch):
+                    if not await _run_in_thread_shielded(_apply_batch, view, batch):
                         break  # another process has moved the position: read from there
                     if batch.caught_up and not follow:
                         return
 
-    async def _apply_shared(self, view: "ViewPositions", reading: SharedBatches) -> None:
+    async def _apply_shared(self, view: "SqlView", reader: GroupReader) -> None:
         """Apply the decisions of the assigned partitions until cancelled."""
         try:
             while True:
-                batch = await reading.next()
-                if not await _in_thread_to_the_end(_apply_batch, view, batch):
-                    await reading.read_from_positions()
+                batch = await reader.next()
+                if not await _run_in_thread_shielded(_apply_batch, view, batch):
+                    await reader.seek_to_stored_offsets()
         finally:
-            await reading.close()
+            await reader.close()
 
 
 @asynccontextmanager
-async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIterator[AsyncIterator[Batch]]:
+async def _open_batches(connection: Connection, start: Mapping[int, int]) -> AsyncIterator[AsyncIterator[Batch]]:
     batches = connection.read(start)
     try:
         yield batches
@@ -165,23 +165,23 @@ async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIte
             await batches.aclose()
 
 
-def _apply_batch(view: "ViewPositions", batch: Batch) -> bool:
+def _apply_batch(view: "SqlView", batch: Batch) -> bool:
     """Apply a batch. Return False if another process has moved a stored offset."""
-    of_partition: dict[int, list[CommittedDecision]] = {}
+    by_partition: dict[int, list[CommittedDecision]] = {}
     for committed in batch.decisions:
-        of_partition.setdefault(committed.partition, []).append(committed)
-    for number, decisions in of_partition.items():
-        for begin in range(0, len(decisions), BATCH_MAX):
-            if not view.apply(number, decisions[begin : begin + BATCH_MAX]):
+        by_partition.setdefault(committed.partition, []).append(committed)
+    for partition, decisions in by_partition.items():
+        for start in range(0, len(decisions), MAX_BATCH_SIZE):
+            if not view.apply(partition, decisions[start : start + MAX_BATCH_SIZE]):
                 return False
     return True
 
 
-async def _in_thread_to_the_end(
-    work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs
+async def _run_in_thread_shielded(
+    function: Callable[Parameters, Value], *args: Parameters.args, **kwargs: Parameters.kwargs
 ) -> Value:
     """Run a function in a thread, and wait for it even if cancelled, so that no transaction outlives its caller."""
-    task = asyncio.ensure_future(in_thread(work, *args, **named))
+    task = asyncio.ensure_future(in_thread(function, *args, **kwargs))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

@@ -25,14 +25,14 @@ from epochfence.wire.routing import key_of, partition_of
 Value = TypeVar("Value")
 
 
-class Standing(NamedTuple):
+class StatusKey(NamedTuple):
     """The fields by which calls are counted. `unsettled` means that a late effect has yet to be undone."""
 
     status: Status
     unsettled: bool
 
 
-class CallInTable(NamedTuple):
+class LocatedCall(NamedTuple):
     partition: int
     record: CallRecord
 
@@ -45,29 +45,29 @@ class TablePartition:
     a `StatusKey`.
     """
 
-    number: int
+    partition_id: int
     topic: str
     decoder: OutputDecoder
     checkpoint: Checkpoint | None = None
     """The table's checkpoint. None if nothing was decided yet, or if the table is being rebuilt."""
-    _values: dict[bytes, bytes | Standing] = field(default_factory=dict, repr=False)
+    _value_by_key: dict[bytes, bytes | StatusKey] = field(default_factory=dict, repr=False)
     """Ordered by last update."""
 
     def calls(self) -> Iterator[CallRecord]:
         """Yield the selected records, least recently updated first. Raises LogError if one is corrupt."""
-        for key, value in self._values.items():
+        for key, value in self._value_by_key.items():
             if isinstance(value, bytes):
-                yield self._record(key, value)
+                yield self._decode_record(key, value)
 
-    def others(self) -> Counter[Standing]:
-        return Counter(value for value in self._values.values() if not isinstance(value, bytes))
+    def count_unselected(self) -> Counter[StatusKey]:
+        return Counter(value for value in self._value_by_key.values() if not isinstance(value, bytes))
 
     @property
     def has_calls(self) -> bool:
         """Whether the partition has any call, selected or not."""
-        return bool(self._values)
+        return bool(self._value_by_key)
 
-    def take(self, record: CommittedRecord, wanted: Callable[[CallRecord], bool] | None) -> None:
+    def apply(self, record: CommittedRecord, predicate: Callable[[CallRecord], bool] | None) -> None:
         """Apply the topic's next record, which replaces or deletes the value for its key."""
         key = record.key or b""
         value = record.value
@@ -77,20 +77,22 @@ class TablePartition:
         if is_ledger_row(key):
             return
         # Remove the key first, so that reinserting it moves it to the end.
-        self._values.pop(key, None)
+        self._value_by_key.pop(key, None)
         if value is not None:
-            if wanted is None:
-                self._values[key] = value
+            if predicate is None:
+                self._value_by_key[key] = value
             else:
-                self._values[key] = self._to_keep(key, value, wanted)
+                self._value_by_key[key] = self._select_or_summarize(key, value, predicate)
 
-    def _to_keep(self, key: bytes, value: bytes, wanted: Callable[[CallRecord], bool]) -> bytes | Standing:
-        record = self._record(key, value)
-        if wanted(record):
+    def _select_or_summarize(
+        self, key: bytes, value: bytes, predicate: Callable[[CallRecord], bool]
+    ) -> bytes | StatusKey:
+        record = self._decode_record(key, value)
+        if predicate(record):
             return value
-        return standing_of(record)
+        return to_status_key(record)
 
-    def _record(self, key: bytes, value: bytes) -> CallRecord:
+    def _decode_record(self, key: bytes, value: bytes) -> CallRecord:
         return self._decode(key, value, self.decoder.record)
 
     def _decode(self, key: bytes, value: bytes, decode: Callable[[bytes | None], Value]) -> Value:
@@ -98,26 +100,26 @@ class TablePartition:
             return decode(value)
         except DecodeError as error:
             raise LogError(
-                f"{self.topic}[{self.number}]: the value of the key {key!r} cannot be read: {error}. Only the "
+                f"{self.topic}[{self.partition_id}]: the value of the key {key!r} cannot be read: {error}. Only the "
                 "processor may write to this topic. `epochfence repair` builds it again from the decisions"
             ) from None
 
 
 @cache
-def _standing(status: Status, unsettled: bool) -> Standing:
+def _intern_status_key(status: Status, unsettled: bool) -> StatusKey:
     # A million calls share about ten of these objects.
-    return Standing(status, unsettled)
+    return StatusKey(status, unsettled)
 
 
-def standing_of(record: CallRecord) -> Standing:
-    return _standing(record.status, record.unsettled)
+def to_status_key(record: CallRecord) -> StatusKey:
+    return _intern_status_key(record.status, record.unsettled)
 
 
 def read_table(
     settings: Settings,
     bootstrap: str,
     *,
-    wanted: Callable[[CallRecord], bool] | None = None,
+    predicate: Callable[[CallRecord], bool] | None = None,
     notify: Callable[[str], None] = lambda line: None,
 ) -> Iterator[TablePartition]:
     """Yield the table one partition at a time, selecting the records that match `predicate` (default: all).
@@ -127,22 +129,22 @@ def read_table(
     """
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
         decoder = OutputDecoder(log.lookup)
-        for number in range(log.partition_count):
-            partition = TablePartition(number, log.topic, decoder)
-            for record in log.read(log.all_of([number])):
-                partition.take(record, wanted)
+        for partition_id in range(log.partition_count):
+            partition = TablePartition(partition_id, log.topic, decoder)
+            for record in log.read(log.all_of([partition_id])):
+                partition.apply(record, predicate)
             yield partition
 
 
 def read_call(
     settings: Settings, bootstrap: str, call_id: str, *, notify: Callable[[str], None] = lambda line: None
-) -> CallInTable | None:
+) -> LocatedCall | None:
     """Find a call's record by reading only its partition. Raises the same errors as `read_table`."""
     key = key_of(call_id)
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
-        number = partition_of(key, log.partition_count)
-        partition = TablePartition(number, log.topic, OutputDecoder(log.lookup))
-        for record in log.read(log.all_of([number])):
+        partition_id = partition_of(key, log.partition_count)
+        partition = TablePartition(partition_id, log.topic, OutputDecoder(log.lookup))
+        for record in log.read(log.all_of([partition_id])):
             if record.key == key and key != CHECKPOINT_KEY:
-                partition.take(record, None)
-        return next((CallInTable(number, record) for record in partition.calls()), None)
+                partition.apply(record, None)
+        return next((LocatedCall(partition_id, record) for record in partition.calls()), None)

@@ -23,26 +23,26 @@ from epochfence.log.kafka.reconnect import LastingConsumer
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.wire.codec import OutputDecoder
 
-_ASK_AGAIN_S = 0.2
-_LEAST_S = 0.5
+_RETRY_DELAY_S = 0.2
+_MIN_REQUEST_TIMEOUT_S = 0.5
 
-PositionsOf = Callable[[Sequence[int]], Mapping[int, int]]
+OffsetLoader = Callable[[Sequence[int]], Mapping[int, int]]
 """Returns start offsets for partitions. Omitted ones start at the beginning. Called in the consumer's thread."""
 
 
-class SharedReading(CommittedReading):
+class KafkaGroupReader(CommittedReading):
     """A group member. `next` must not be called concurrently, and re-raises errors from `load_offsets`."""
 
     def __init__(
-        self, config: Mapping[str, object], topic: str, positions_of: PositionsOf, decoder: OutputDecoder
+        self, config: Mapping[str, object], topic: str, load_offsets: OffsetLoader, decoder: OutputDecoder
     ) -> None:
         super().__init__(config, topic, {}, str(config["group.id"]))
         self._decoder = decoder
-        self._positions_of = positions_of
-        self._sealed = SealedRecords(topic, decoder)
-        self._failure: BaseException | None = None
+        self._load_offsets = load_offsets
+        self._seal_filter = SealedRecords(topic, decoder)
+        self._assign_error: BaseException | None = None
         # An eager rebalance revokes all partitions, so every assignment reloads all offsets from the caller.
-        self._consumer.subscribe([topic], on_assign=self._begin_at_positions, on_revoke=self._give_up_partitions)
+        self._consumer.subscribe([topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
 
     async def next(self) -> Batch:
         """Poll for up to 100 ms. `caught_up` is always False, because other members' progress is unknown.
@@ -53,57 +53,62 @@ class SharedReading(CommittedReading):
         decisions = [decision_of(self._topic, record, self._decoder) for record in fetched.records]
         return Batch(decisions, fetched.next_offsets, caught_up=False)
 
-    async def read_from_positions(self) -> None:
+    async def seek_to_stored_offsets(self) -> None:
         """Reload the offsets of the assigned partitions and resume from them."""
         # Discard what was prefetched from the old offsets.
         self._ahead = None
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._begin_again)
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._reassign)
 
-    def _begin_again(self) -> None:
-        self._begin_at_positions(self._consumer, self._consumer.assignment())
+    def _reassign(self) -> None:
+        self._on_assign(self._consumer, self._consumer.assignment())
 
-    def _begin_at_positions(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
+    def _on_assign(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
         """Start these partitions at the caller's offsets. Any error is raised by the next fetch."""
         try:
-            numbers = sorted(partition.partition for partition in partitions)
-            begin = self._positions_of(numbers)
-            self._sealed = SealedRecords(self._topic, self._decoder, begin)
+            partition_ids = sorted(partition.partition for partition in partitions)
+            offsets = self._load_offsets(partition_ids)
+            self._seal_filter = SealedRecords(self._topic, self._decoder, offsets)
             self._paused = set()
-            consumer.assign([self._start_before(consumer, number, begin.get(number, 0)) for number in numbers])
+            consumer.assign(
+                [
+                    self._find_start_position(consumer, partition_id, offsets.get(partition_id, 0))
+                    for partition_id in partition_ids
+                ]
+            )
         except Exception as error:  # noqa: BLE001 - librdkafka calls this, and cannot pass an exception on
-            self._failure = error
+            self._assign_error = error
             with suppress(KafkaException):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
-    def _start_before(self, consumer: LastingConsumer, number: int, offset: int) -> TopicPartition:
+    def _find_start_position(self, consumer: LastingConsumer, partition_id: int, offset: int) -> TopicPartition:
         """Return a position early enough to include the checkpoint before `offset`."""
         if offset <= 0:
-            return TopicPartition(self._topic, number, OFFSET_BEGINNING)
-        first = self._first_offset(consumer, number)
+            return TopicPartition(self._topic, partition_id, OFFSET_BEGINNING)
+        first_offset = self._fetch_first_offset(consumer, partition_id)
         # A deleted offset is still requested, so that the caller gets an error instead of a silent gap.
-        return TopicPartition(self._topic, number, look_back_from(offset, first))
+        return TopicPartition(self._topic, partition_id, look_back_from(offset, first_offset))
 
-    def _first_offset(self, consumer: LastingConsumer, number: int) -> int:
+    def _fetch_first_offset(self, consumer: LastingConsumer, partition_id: int) -> int:
         """Fetch the partition's low watermark, retrying during leader elections."""
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
         while True:
-            left_s = max(_LEAST_S, deadline - time.monotonic())
+            timeout_s = max(_MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
             try:
-                return consumer.get_watermark_offsets(TopicPartition(self._topic, number), left_s)[0]
+                return consumer.get_watermark_offsets(TopicPartition(self._topic, partition_id), timeout_s)[0]
             except KafkaException as error:
                 if error.args[0].code() not in PASSING or time.monotonic() > deadline:
                     raise
-                time.sleep(_ASK_AGAIN_S)
+                time.sleep(_RETRY_DELAY_S)
 
-    def _give_up_partitions(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
+    def _on_revoke(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
         consumer.unassign()
 
     def _fetch(self) -> Fetched:
         """Fetch the next sealed records, or raise the error from a failed assignment."""
         fetched = super()._fetch()
-        if self._failure is not None:
-            raise self._failure
+        if self._assign_error is not None:
+            raise self._assign_error
         # Filter here instead of in `next`: by then, a prefetch may have changed the assignment.
-        sealed = self._sealed.of(fetched)
-        self.pause(self._sealed.to_pause(partition.partition for partition in self._consumer.assignment()))
+        sealed = self._seal_filter.of(fetched)
+        self.pause(self._seal_filter.to_pause(partition.partition for partition in self._consumer.assignment()))
         return Fetched(sealed.records, sealed.next_offsets, fetched.at_end)

@@ -24,22 +24,26 @@ class ReaderPosition:
     def __init__(self, text: str | None = None) -> None:
         if text is not None and not re.fullmatch(r"[0-9]{1,5}:[0-9]{1,19}(,[0-9]{1,5}:[0-9]{1,19})*", text):
             raise UsageError(f"{text!r:.60} is no position: give the field `position` of a line, such as 0:15,1:9")
-        self.offsets = {int(number): int(offset) for number, offset in re.findall(r"(\d+):(\d+)", text or "")}
+        self.offsets = {
+            int(partition_id): int(offset) for partition_id, offset in re.findall(r"(\d+):(\d+)", text or "")
+        }
 
     def __str__(self) -> str:
-        return ",".join(f"{number}:{offset}" for number, offset in sorted(self.offsets.items()))
+        return ",".join(f"{partition_id}:{offset}" for partition_id, offset in sorted(self.offsets.items()))
 
     def resume(self, log: CommittedTopic, spans: dict[int, Span]) -> None:
         """Adjust the offset ranges in `spans` to resume here. Partitions without an offset keep their start."""
-        for number, offset in self.offsets.items():
-            if number >= log.present_count or (number in spans and offset > spans[number].end):
-                raise UsageError(f"{log.topic} has no position {number}:{offset}: it belongs to another log")
-        for number, (first, end) in spans.items():
-            offset = self.offsets.setdefault(number, first)
+        for partition_id, offset in self.offsets.items():
+            if partition_id >= log.present_count or (partition_id in spans and offset > spans[partition_id].end):
+                raise UsageError(f"{log.topic} has no position {partition_id}:{offset}: it belongs to another log")
+        for partition_id, (first, end) in spans.items():
+            offset = self.offsets.setdefault(partition_id, first)
             if offset < first:
-                raise LogError(f"{log.topic}[{number}]: the decisions from offset {offset} to {first - 1} are gone")
+                raise LogError(
+                    f"{log.topic}[{partition_id}]: the decisions from offset {offset} to {first - 1} are gone"
+                )
             # Start one record early: it may carry the checkpoint against which the following decisions are validated.
-            spans[number] = Span(max(first, offset - 1), end)
+            spans[partition_id] = Span(max(first, offset - 1), end)
 
     def move_past(self, record: CommittedRecord) -> bool:
         """Advance past the record. Return False if it was already read."""
@@ -79,10 +83,10 @@ def list_decisions(
     """
     key = None if call_id is None else key_of(call_id)
     with open_topic(settings, bootstrap, DECISIONS, stop=stop, notify=notify) as log:
-        numbers = _partitions(log, key, partition)
-        spans = log.from_now(numbers) if from_now else log.all_of(numbers)
-        for number, (first, end) in spans.items():
-            spans[number] = Span(min(max(first, (start or {}).get(number, 0)), end), end)
+        partition_ids = _select_partitions(log, key, partition)
+        spans = log.from_now(partition_ids) if from_now else log.all_of(partition_ids)
+        for partition_id, (first, end) in spans.items():
+            spans[partition_id] = Span(min(max(first, (start or {}).get(partition_id, 0)), end), end)
         position = position or ReaderPosition()
         position.resume(log, spans)
         decoder = OutputDecoder(log.lookup)
@@ -93,7 +97,7 @@ def list_decisions(
                     yield committed
 
 
-def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
+def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
     """Return the partitions to read. Raises UsageError if `partition` does not exist or conflicts with `key`."""
     if partition is not None and partition >= log.present_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.present_count - 1}")
@@ -101,7 +105,7 @@ def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -
         if partition is None:
             return list(range(log.present_count))
         return [partition]
-    of_call = partition_of(key, log.partition_count)
-    if partition not in (None, of_call):
-        raise UsageError(f"the call is in partition {of_call} of {log.topic}, not in {partition}")
-    return [of_call]
+    call_partition = partition_of(key, log.partition_count)
+    if partition not in (None, call_partition):
+        raise UsageError(f"the call is in partition {call_partition} of {log.topic}, not in {partition}")
+    return [call_partition]

@@ -21,10 +21,10 @@ from typing import NamedTuple
 from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.sql_transaction import (
     SqlTransactions,
-    met_aborted,
-    refuse_autocommit,
-    statements_apart,
-    swallowed,
+    aborted_transaction_error,
+    is_caused_by_aborted_transaction,
+    reject_autocommit,
+    savepoint_per_statement,
 )
 from epochfence.errors import LogError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision
@@ -51,7 +51,7 @@ log = Log()
 Handler = Callable[[Connection, CommittedDecision], None]
 """Applies a decision through the connection, without committing. It may run again after a rollback."""
 
-_NAME_MAX = 200
+_MAX_NAME_LENGTH = 200
 
 
 class _ViewPosition(NamedTuple):
@@ -68,26 +68,26 @@ class _PositionMovedError(Exception):
     """The position in the database is not the expected one."""
 
 
-class _TransactionEndedError(Exception):
+class _TransactionAbortedError(Exception):
     """The handler swallowed an error that aborted the PostgreSQL transaction."""
 
 
-class ViewPositions:
+class SqlView:
     """A view's handler and stored positions. Thread-safe, because rebalances load offsets in another thread."""
 
     def __init__(
-        self, engine: Engine, name: str, topic: str, topic_id: str, handler: Handler, wanted: DecisionFilter
+        self, engine: Engine, name: str, topic: str, topic_id: str, handler: Handler, decision_filter: DecisionFilter
     ) -> None:
-        if not name or len(name) > _NAME_MAX or "\0" in name:
-            raise UsageError(f"the name of a view has 1 to {_NAME_MAX} characters, and no NUL")
+        if not name or len(name) > _MAX_NAME_LENGTH or "\0" in name:
+            raise UsageError(f"the name of a view has 1 to {_MAX_NAME_LENGTH} characters, and no NUL")
         self.name = name
         self._engine = engine
         self._topic = topic
         self._topic_id = topic_id
         self._transactions = SqlTransactions(engine)
         self._handler = handler
-        self._wanted = wanted
-        self._savepoints = False
+        self._filter = decision_filter
+        self._use_savepoints = False
         """Whether each statement of the handler gets a savepoint."""
         self._positions: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
@@ -95,7 +95,7 @@ class ViewPositions:
         self._table = Table(
             "epochfence_positions",
             MetaData(),
-            Column("view_name", String(_NAME_MAX), primary_key=True),
+            Column("view_name", String(_MAX_NAME_LENGTH), primary_key=True),
             Column("topic", String(249), primary_key=True),
             Column("partition_number", BigInteger, primary_key=True, autoincrement=False),
             Column("topic_id", String(64), nullable=False),
@@ -103,7 +103,7 @@ class ViewPositions:
             Column("seq", BigInteger, nullable=False, comment="of the last decision that was applied"),
         )
 
-    def create(self) -> None:
+    def create_table(self) -> None:
         """Create the table if it is missing."""
         try:
             self._table.create(self._engine, checkfirst=True)
@@ -111,124 +111,134 @@ class ViewPositions:
             # Another process may have created it after the check.
             self._table.create(self._engine, checkfirst=True)
 
-    def positions(self, numbers: Sequence[int]) -> dict[int, int]:
+    def load_offsets(self, partitions: Sequence[int]) -> dict[int, int]:
         """Reload the next offset of each partition, omitting those in which nothing was applied yet.
 
         Raises LogError if the topic was recreated since a position was stored.
         """
         with self._lock:
             self._positions |= self._transactions.run(
-                lambda connection: {number: self._read(connection, number) for number in numbers}
+                lambda connection: {partition: self._read_position(connection, partition) for partition in partitions}
             )
             return {
-                number: self._positions[number].next_offset
-                for number in numbers
-                if self._positions[number] != _NO_POSITION
+                partition: self._positions[partition].next_offset
+                for partition in partitions
+                if self._positions[partition] != _NO_POSITION
             }
 
     def describe_positions(self) -> str:
-        places = ", ".join(f"[{number}]@{position.next_offset}" for number, position in sorted(self._positions.items()))
-        return f"View {self.name!r} stands at {places or 'no position'}"
+        offsets = ", ".join(
+            f"[{partition}]@{position.next_offset}" for partition, position in sorted(self._positions.items())
+        )
+        return f"View {self.name!r} stands at {offsets or 'no position'}"
 
-    def apply(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
+    def apply(self, partition: int, decisions: Sequence[CommittedDecision]) -> bool:
         """Apply one partition's decisions in a single transaction, skipping those already applied.
 
         If another process has moved the position, reload it and return False. Raises LogError if decisions are missing,
         and propagates handler and database errors.
         """
         with self._lock:
-            return self._apply_fresh(number, decisions)
+            return self._apply_locked(partition, decisions)
 
-    def _apply_fresh(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
-        fresh = [committed for committed in decisions if committed.decision.seq > self._positions[number].seq]
-        if not fresh:
+    def _apply_locked(self, partition: int, decisions: Sequence[CommittedDecision]) -> bool:
+        unapplied = [committed for committed in decisions if committed.decision.seq > self._positions[partition].seq]
+        if not unapplied:
             return True
-        self._require_gapless(number, fresh)
-        after = _ViewPosition(fresh[-1].offset + 1, fresh[-1].decision.seq)
+        self._require_gapless(partition, unapplied)
+        new_position = _ViewPosition(unapplied[-1].offset + 1, unapplied[-1].decision.seq)
         try:
-            self._transactions.run(lambda connection: self._apply(connection, number, fresh, after))
+            self._transactions.run(
+                lambda connection: self._apply_in_transaction(connection, partition, unapplied, new_position)
+            )
         except _PositionMovedError:
-            self.positions([number])
+            self.load_offsets([partition])
             return False
-        except _TransactionEndedError:
+        except _TransactionAbortedError:
             log.info("the handler catches errors of the database: its statements get savepoints", view=self.name)
-            self._savepoints = True
-            return self.apply(number, fresh)
-        self._positions[number] = after
+            self._use_savepoints = True
+            return self.apply(partition, unapplied)
+        self._positions[partition] = new_position
         return True
 
-    def _apply(
-        self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _ViewPosition
+    def _apply_in_transaction(
+        self,
+        connection: Connection,
+        partition: int,
+        unapplied: Sequence[CommittedDecision],
+        new_position: _ViewPosition,
     ) -> None:
         """Move the position, run the handler, and check that nothing was rolled back."""
         transaction = connection.get_transaction()
-        if not self._move(connection, number, after):
+        if not self._compare_and_set_position(connection, partition, new_position):
             raise _PositionMovedError
-        refuse_autocommit(connection)
+        reject_autocommit(connection)
         try:
-            self._handle(connection, fresh)
+            self._run_handler(connection, unapplied)
             if transaction is None or not transaction.is_active:
                 raise UsageError(
                     f"the handler of view {self.name!r} has ended the transaction. It must not commit or roll back"
                 )
-            if self._read(connection, number) != after:
-                raise swallowed()
+            if self._read_position(connection, partition) != new_position:
+                raise aborted_transaction_error()
         except Exception as error:
-            if met_aborted(error) and not self._savepoints:
-                raise _TransactionEndedError from None
+            if is_caused_by_aborted_transaction(error) and not self._use_savepoints:
+                raise _TransactionAbortedError from None
             raise
 
-    def _handle(self, connection: Connection, fresh: Sequence[CommittedDecision]) -> None:
-        for committed in fresh:
-            if self._wanted.fits(committed.decision):
-                with statements_apart(connection) if self._savepoints else nullcontext():
+    def _run_handler(self, connection: Connection, unapplied: Sequence[CommittedDecision]) -> None:
+        for committed in unapplied:
+            if self._filter.fits(committed.decision):
+                with savepoint_per_statement(connection) if self._use_savepoints else nullcontext():
                     self._handler(connection, committed)
 
-    def _move(self, connection: Connection, number: int, after: _ViewPosition) -> bool:
+    def _compare_and_set_position(self, connection: Connection, partition: int, new_position: _ViewPosition) -> bool:
         """Store `new_position`. Return False if the stored position differs from the cached one."""
-        believed = self._positions[number]
-        values = {"next_offset": after.next_offset, "seq": after.seq}
-        if believed == _NO_POSITION:
+        expected = self._positions[partition]
+        values = {"next_offset": new_position.next_offset, "seq": new_position.seq}
+        if expected == _NO_POSITION:
             try:
-                connection.execute(insert(self._table).values(**self._key(number), topic_id=self._topic_id, **values))
+                connection.execute(
+                    insert(self._table).values(**self._primary_key(partition), topic_id=self._topic_id, **values)
+                )
             except IntegrityError:
                 return False
             return True
-        row = self._where(number)
-        moved = connection.execute(
+        conditions = self._row_conditions(partition)
+        updated = connection.execute(
             update(self._table)
-            .where(*row, self._table.c.topic_id == self._topic_id, self._table.c.seq == believed.seq)
+            .where(*conditions, self._table.c.topic_id == self._topic_id, self._table.c.seq == expected.seq)
             .values(**values)
         )
-        return bool(moved.rowcount)
+        return bool(updated.rowcount)
 
-    def _read(self, connection: Connection, number: int) -> _ViewPosition:
+    def _read_position(self, connection: Connection, partition: int) -> _ViewPosition:
         columns = self._table.c
         row = connection.execute(
-            select(columns.next_offset, columns.seq, columns.topic_id).where(*self._where(number))
+            select(columns.next_offset, columns.seq, columns.topic_id).where(*self._row_conditions(partition))
         ).one_or_none()
         if row is None:
             return _NO_POSITION
         if row.topic_id != self._topic_id:
             raise LogError(
-                f"view {self.name!r} stands at {self._topic}[{number}]@{row.next_offset}, and the topic was deleted "
+                f"view {self.name!r} stands at {self._topic}[{partition}]@{row.next_offset}, and the topic was deleted "
                 f"and created again since (its id is {self._topic_id}, it was {row.topic_id}). To build the view "
                 f"again, empty it and delete its rows from {self._table.name}"
             )
         return _ViewPosition(row.next_offset, row.seq)
 
-    def _key(self, number: int) -> Mapping[str, object]:
-        return {"view_name": self.name, "topic": self._topic, "partition_number": number}
+    def _primary_key(self, partition: int) -> Mapping[str, object]:
+        return {"view_name": self.name, "topic": self._topic, "partition_number": partition}
 
-    def _where(self, number: int) -> list[ColumnElement[bool]]:
-        return [self._table.c[name] == value for name, value in self._key(number).items()]
+    def _row_conditions(self, partition: int) -> list[ColumnElement[bool]]:
+        return [self._table.c[name] == value for name, value in self._primary_key(partition).items()]
 
-    def _require_gapless(self, number: int, fresh: Sequence[CommittedDecision]) -> None:
+    def _require_gapless(self, partition: int, unapplied: Sequence[CommittedDecision]) -> None:
         """Raise LogError unless these decisions continue the view's position without a missing seq."""
-        position = self._positions[number]
-        for expected, committed in enumerate(fresh, position.seq + 1):
+        position = self._positions[partition]
+        for expected, committed in enumerate(unapplied, position.seq + 1):
             if committed.decision.seq != expected:
                 raise LogError(
-                    f"{self._topic}[{number}]@{committed.offset} has seq {committed.decision.seq}, but view "
+                    f"{self._topic}[{partition}]@{committed.offset} has seq {committed.decision.seq}, but view "
                     f"{self.name!r} needs {expected} next: decisions are missing. `epochfence audit verify` shows which"
                 )

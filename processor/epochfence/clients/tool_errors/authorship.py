@@ -12,44 +12,44 @@ from opcode import opmap
 from pathlib import Path
 from types import FrameType
 
-from epochfence.clients.tool_errors.table import LIBRARIES, package_of
+from epochfence.clients.tool_errors.table import KNOWN_LIBRARIES, get_top_package
 
-_RAISE = bytes([opmap["RAISE_VARARGS"]])
+_RAISE_OPCODE = bytes([opmap["RAISE_VARARGS"]])
 
-_authors_packages = {"__main__", "epochfence"}
+_user_packages = {"__main__", "epochfence"}
 """epochfence is included because it raises exceptions on the user's behalf, as for `refused`."""
 
 
-def note_declaring_package() -> None:
+def register_calling_package() -> None:
     """Mark the package that called into epochfence as user code."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package != "epochfence" and package not in sys.stdlib_module_names:
-            _authors_packages.add(package)
+            _user_packages.add(package)
             return
 
 
-def is_authors_class(kind: type) -> bool:
-    return _is_authors_module(str(kind.__module__))
+def is_user_class(error_class: type) -> bool:
+    return _is_user_module(str(error_class.__module__))
 
 
-def is_general_class(kind: type) -> bool:
+def is_general_purpose_class(error_class: type) -> bool:
     """Return whether the class is from the standard library or from a client or driver listed in `table.py`."""
-    package = package_of(kind)
-    return package in LIBRARIES or package in sys.stdlib_module_names
+    package = get_top_package(error_class)
+    return package in KNOWN_LIBRARIES or package in sys.stdlib_module_names
 
 
-def find_authors_frame(error: BaseException) -> tuple[FrameType, int] | None:
+def find_user_frame(error: BaseException) -> tuple[FrameType, int] | None:
     """Return the innermost frame of user code in the traceback, with its line number."""
     for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
         module = str(frame.f_globals.get("__name__"))
         is_generated = module != "__main__" and frame.f_code.co_filename.startswith("<")  # as by `dataclass`
-        if not is_generated and module.partition(".")[0] != "epochfence" and _is_authors_module(module):
+        if not is_generated and module.partition(".")[0] != "epochfence" and _is_user_module(module):
             return frame, line
     return None
 
 
-def is_raised_by_author(error: BaseException) -> bool:
+def is_raised_by_user(error: BaseException) -> bool:
     """Return whether the error originated at a `raise` statement in user code.
 
     The opcode is checked because C functions have no frame, so their errors appear to come from the caller.
@@ -59,15 +59,15 @@ def is_raised_by_author(error: BaseException) -> bool:
         return False
     while origin.tb_next is not None:
         origin = origin.tb_next
-    is_statement = origin.tb_frame.f_code.co_code.startswith(_RAISE, origin.tb_lasti)
-    return is_statement and _is_authors_module(str(origin.tb_frame.f_globals.get("__name__")))
+    is_raise_statement = origin.tb_frame.f_code.co_code.startswith(_RAISE_OPCODE, origin.tb_lasti)
+    return is_raise_statement and _is_user_module(str(origin.tb_frame.f_globals.get("__name__")))
 
 
-def _is_authors_module(name: str) -> bool:
+def _is_user_module(name: str) -> bool:
     package = name.partition(".")[0]
-    if package in _authors_packages:
+    if package in _user_packages:
         return True
-    if package in LIBRARIES or package in sys.stdlib_module_names:
+    if package in KNOWN_LIBRARIES or package in sys.stdlib_module_names:
         return False
     file = getattr(sys.modules.get(name) or sys.modules.get(package), "__file__", None)
     return file is None or not _is_installed(Path(file), package)
@@ -80,8 +80,8 @@ def _is_installed(file: Path, package: str) -> bool:
         return True
     roots = [path.parent for path in (file, *file.parents) if path.stem == package]
     for root in roots:
-        line = f"\n{file.relative_to(root)},"
+        record_entry = f"\n{file.relative_to(root)},"
         with suppress(OSError, UnicodeError):
-            if any(line in f"\n{record.read_text('utf-8')}" for record in root.glob("*.dist-info/RECORD")):
+            if any(record_entry in f"\n{record.read_text('utf-8')}" for record in root.glob("*.dist-info/RECORD")):
                 return True
     return False

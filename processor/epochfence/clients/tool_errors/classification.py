@@ -19,22 +19,22 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import table
-from epochfence.clients.tool_errors.authorship import is_authors_class
+from epochfence.clients.tool_errors.authorship import is_user_class
 from epochfence.clients.tool_errors.own_status import may_come_from_backend
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
+    extract_http_response,
+    extract_smtp_code,
+    extract_sqlstate,
     hints_at_server_error,
-    http_response_of,
     is_unreadable_response,
+    iter_attributes,
     may_follow_resend,
-    smtp_reply_of,
-    sqlstate_of,
-    values_at,
 )
-from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
+from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 
-_LONGEST_CHAIN = 64
-_UNIX_TIME_FROM_MS = 10**12
+_MAX_CHAIN_LENGTH = 64
+_MIN_UNIX_TIME_MS = 10**12
 """Some APIs send a Unix time in `Retry-After`. As a delay, this number would be 31 years."""
 
 
@@ -57,15 +57,15 @@ class Classification(NamedTuple):
     @property
     def is_rate_limit(self) -> bool:
         """Whether the last request, read or write, was refused with a valid `Retry-After` and is not a conflict."""
-        return self.has_reason and not self.is_conflict and self.retry_after_ms(0) is not None
+        return self.is_last_request_refused and not self.is_conflict and self.retry_after_ms(0) is not None
 
     @property
-    def has_reason(self) -> bool:
+    def is_last_request_refused(self) -> bool:
         """Whether the last request was refused or never sent. An earlier one may still have an effect."""
         if self.is_refusal:
             return True
         response = self.response
-        return response is not None and response.status in table.BY_HTTP_STATUS and not response.follows_doubt
+        return response is not None and response.status in table.BY_HTTP_STATUS and not response.may_follow_write
 
     def retry_after_ms(self, now_ms: int) -> int | None:
         """Parse `Retry-After`, which holds seconds or a date (RFC 9110, 10.2.3). Return None if absent or invalid."""
@@ -75,8 +75,8 @@ class Classification(NamedTuple):
         if header is None:
             return None
         with suppress(ValueError, OverflowError):
-            number_ms = round(float(header) * 1000)
-            return max(number_ms - now_ms if number_ms >= _UNIX_TIME_FROM_MS else number_ms, 0)
+            value_ms = round(float(header) * 1000)
+            return max(value_ms - now_ms if value_ms >= _MIN_UNIX_TIME_MS else value_ms, 0)
         with suppress(ValueError, OverflowError):
             date = parsedate_to_datetime(header)
             at_ms = round(date.replace(tzinfo=date.tzinfo or UTC).timestamp() * 1000)
@@ -90,60 +90,64 @@ def is_refusal(error: BaseException) -> bool:
     It supports HTTP and gRPC SDKs, smtplib and database drivers. It judges only the failed request, so use it only for
     a tool whose sole write is its last request.
     """
-    return classify(error, trusts_own_status=True).is_refusal
+    return classify(error, trust_user_status=True).is_refusal
 
 
-def classify(error: BaseException, *, trusts_own_status: bool = False) -> Classification:
+def classify(error: BaseException, *, trust_user_status: bool = False) -> Classification:
     """Classify an exception and its chain. Set `trust_user_status` if the tool declares `is_refusal`."""
     fallback = Classification(ErrorKind.UNKNOWN)
-    for cause in _chain(error, lambda each: each.__cause__):
-        kind = own_kind_of(cause)
-        response = http_response_of(cause)
+    for cause in _walk_chain(error, lambda current: current.__cause__):
+        kind = classify_single(cause)
+        response = extract_http_response(cause)
         if kind is ErrorKind.UNKNOWN and response is None:
             continue
         if _follows_lost_request(cause, kind):
             kind = ErrorKind.LOST
-        if response is None or response.has_known_retries or not is_authors_class(type(cause)):
+        if response is None or response.has_known_retries or not is_user_class(type(cause)):
             return Classification(kind, response)
-        if kind is ErrorKind.REFUSED and not (trusts_own_status and may_come_from_backend(cause, response.status)):
+        if kind is ErrorKind.REFUSED and not (trust_user_status and may_come_from_backend(cause, response.status)):
             kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
     return fallback
 
 
-def shows_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
+def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
     """Return whether the error is LOST, or is inconclusive and was raised while handling a LOST error.
 
     `is_deliberate` means that user code explicitly raised a `no_effect` error, asserting that nothing was written. A
     rate-limited read is then ignored, since it is LOST only because a write might have preceded it.
     """
-    for each in _chain(error, _earlier):
-        classified = classify(each)
-        is_refused_read = classified.response is not None and classified.response.answers_read and classified.has_reason
-        if classified.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
+    for current in _walk_chain(error, _get_context_or_cause):
+        classification = classify(current)
+        is_refused_read = (
+            classification.response is not None
+            and classification.response.is_read_request
+            and classification.is_last_request_refused
+        )
+        if classification.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
             return True
-        if classified.is_refusal and own_kind_of(each) is not ErrorKind.UNKNOWN:
+        if classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN:
             # `classify` has checked the rest of the chain. Continuing could mistake a connect timeout for a lost
             # request.
             return False
-        if not classified.is_refusal and not is_authors_class(type(each)) and hints_at_server_error(each):
+        if not classification.is_refusal and not is_user_class(type(current)) and hints_at_server_error(current):
             return True
     return False
 
 
-def _earlier(error: BaseException) -> BaseException | None:
+def _get_context_or_cause(error: BaseException) -> BaseException | None:
     return error.__cause__ if error.__context__ is None else error.__context__
 
 
-def _chain(
-    error: BaseException | None, inner: Callable[[BaseException], BaseException | None]
+def _walk_chain(
+    error: BaseException | None, get_next: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
     """Yield the error and its predecessors. The length is capped, because a chain can be cyclic."""
-    for _ in range(_LONGEST_CHAIN):
+    for _ in range(_MAX_CHAIN_LENGTH):
         if error is None:
             return
         yield error
-        error = inner(error)
+        error = get_next(error)
 
 
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
@@ -152,77 +156,81 @@ def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
     A connect failure wraps lower-level errors down to a socket error such as TimeoutError. That socket error looks LOST
     but belongs to the same attempt, so it is skipped. Anything beyond it is a separate request.
     """
-    has_answer = kind is ErrorKind.REFUSED or http_response_of(error) is not None
-    is_past_socket = has_answer or _is_of_socket(error)
-    for earlier in _chain(_earlier(error), _earlier):
-        if not is_past_socket and _is_of_socket(earlier):
+    has_response = kind is ErrorKind.REFUSED or extract_http_response(error) is not None
+    is_past_socket = has_response or _is_socket_error(error)
+    for earlier in _walk_chain(_get_context_or_cause(error), _get_context_or_cause):
+        if not is_past_socket and _is_socket_error(earlier):
             is_past_socket = True
-        elif own_kind_of(earlier) is ErrorKind.LOST:
+        elif classify_single(earlier) is ErrorKind.LOST:
             return True
     return False
 
 
-def _is_of_socket(error: BaseException) -> bool:
-    return isinstance(error, OSError) and package_of(type(error)) in ("builtins", "socket", "ssl")
+def _is_socket_error(error: BaseException) -> bool:
+    return isinstance(error, OSError) and get_top_package(type(error)) in ("builtins", "socket", "ssl")
 
 
-def own_kind_of(error: BaseException) -> ErrorKind:
+def classify_single(error: BaseException) -> ErrorKind:
     """Classify one exception without walking its chain."""
     if isinstance(error, BaseExceptionGroup):
         is_lost = any(classify(member).kind is ErrorKind.LOST for member in error.exceptions)
         return ErrorKind.LOST if is_lost else ErrorKind.UNKNOWN
     try:
-        return _kind_by_code(error) or _kind_by_class(error)
+        return _classify_by_code(error) or _classify_by_class(error)
     except Exception:  # noqa: BLE001 - a subclass or another version of a library may have other attributes
         return ErrorKind.UNKNOWN
 
 
-def _kind_by_code(error: BaseException) -> ErrorKind | None:
-    if (response := http_response_of(error)) is not None:
-        return _kind_of_response(response) if response.has_known_retries else _kind_in_unknown_sdk(error, response)
-    if package_of(type(error)) == "mcp":
-        return table.BY_MCP_CODE.get(next(values_at(error, "error.code"), 0))
-    if (reply := smtp_reply_of(error)) is not None:
+def _classify_by_code(error: BaseException) -> ErrorKind | None:
+    if (response := extract_http_response(error)) is not None:
+        return (
+            _classify_response(response)
+            if response.has_known_retries
+            else _classify_unknown_sdk_response(error, response)
+        )
+    if get_top_package(type(error)) == "mcp":
+        return table.BY_MCP_CODE.get(next(iter_attributes(error, "error.code"), 0))
+    if (reply := extract_smtp_code(error)) is not None:
         return table.BY_SMTP_DIGIT.get(reply // 100)
-    if sqlstate := sqlstate_of(error):
+    if sqlstate := extract_sqlstate(error):
         return table.BY_SQLSTATE.get(sqlstate) or table.BY_SQLSTATE.get(sqlstate[:2])
     return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
 
 
-def _kind_of_response(response: HttpResponse) -> ErrorKind:
+def _classify_response(response: HttpResponse) -> ErrorKind:
     kind = table.BY_SERVICE_CODE.get(response.service_code) or table.BY_HTTP_STATUS.get(response.status, ErrorKind.LOST)
     if kind is ErrorKind.REFUSED and response.retry_after is not None:
         is_key_in_use = response.status == HTTPStatus.CONFLICT
         kind = ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
-    if response.follows_doubt or (response.hides_retries and kind is ErrorKind.TRANSIENT):
+    if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
         return ErrorKind.LOST
     is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
-    return ErrorKind.LOST if is_rate_limit and response.answers_read else kind
+    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind
 
 
-def _kind_in_unknown_sdk(error: BaseException, response: HttpResponse) -> ErrorKind:
+def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse) -> ErrorKind:
     """Classify conservatively: the SDK may have retried, so the response may be to a duplicate request."""
-    kind = _kind_of_response(response)
-    if ErrorKind.LOST in (kind, _kind_by_class(error)):
+    kind = _classify_response(response)
+    if ErrorKind.LOST in (kind, _classify_by_class(error)):
         return ErrorKind.LOST
-    if kind is not ErrorKind.REFUSED or response.status not in table.FAULTS_OF_THE_REQUEST:
+    if kind is not ErrorKind.REFUSED or response.status not in table.INVALID_REQUEST_STATUSES:
         return ErrorKind.UNKNOWN
     reason = f"{error} {response.read_body()}".lower()
-    return ErrorKind.UNKNOWN if any(word in reason for word in table.WORDS_OF_A_CONFLICT) else kind
+    return ErrorKind.UNKNOWN if any(word in reason for word in table.CONFLICT_KEYWORDS) else kind
 
 
-def _kind_by_class(error: BaseException) -> ErrorKind:
+def _classify_by_class(error: BaseException) -> ErrorKind:
     if is_unreadable_response(error):
         return ErrorKind.LOST
-    kind = _row_of_class(error)
+    kind = _look_up_class(error)
     return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and may_follow_resend(error) else kind
 
 
-def _row_of_class(error: BaseException) -> ErrorKind:
-    names = class_names(error)
-    if not table.WRAPPERS.isdisjoint(names):
-        parts = (getattr(error, "reason", None), *error.args, error.__cause__)
-        wrapped = next((part for part in parts if isinstance(part, BaseException)), None)
-        if wrapped is not None and own_kind_of(wrapped) is ErrorKind.TRANSIENT:
+def _look_up_class(error: BaseException) -> ErrorKind:
+    names = get_mro_names(error)
+    if not table.WRAPPER_CLASSES.isdisjoint(names):
+        candidates = (getattr(error, "reason", None), *error.args, error.__cause__)
+        wrapped = next((candidate for candidate in candidates if isinstance(candidate, BaseException)), None)
+        if wrapped is not None and classify_single(wrapped) is ErrorKind.TRANSIENT:
             return ErrorKind.TRANSIENT
     return next((table.BY_CLASS[name] for name in names if name in table.BY_CLASS), ErrorKind.UNKNOWN)

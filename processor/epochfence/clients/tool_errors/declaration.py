@@ -12,64 +12,68 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from epochfence.clients.returned_work import truth_of
+from epochfence.clients.returned_work import to_sync_bool
 from epochfence.clients.tool_errors.authorship import (
-    is_authors_class,
-    is_general_class,
-    is_raised_by_author,
-    note_declaring_package,
+    is_general_purpose_class,
+    is_raised_by_user,
+    is_user_class,
+    register_calling_package,
 )
 from epochfence.clients.tool_errors.classification import (
     classify,
+    classify_single,
+    indicates_lost_request,
     is_refusal,
-    own_kind_of,
-    shows_lost_request,
 )
 from epochfence.clients.tool_errors.messages import add_advice
-from epochfence.clients.tool_errors.responses import http_response_of
-from epochfence.clients.tool_errors.table import ErrorKind, package_of
+from epochfence.clients.tool_errors.responses import extract_http_response
+from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 
 log = Log()
 
-ErrorTest = type[Exception] | Callable[[Any], object]
+ErrorMatcher = type[Exception] | Callable[[Any], object]
 """A class of exceptions, or a predicate that gets an exception."""
-NoEffectOption = ErrorTest | tuple[ErrorTest, ...]
+NoEffectOption = ErrorMatcher | tuple[ErrorMatcher, ...]
 
-_DECLARE_IT = "The request was not carried out. If the tool's only write is its last request, add no_effect=is_refusal."
-_DECLARE_THE_STATUS = (
+_HINT_USE_IS_REFUSAL = (
+    "The request was not carried out. If the tool's only write is its last request, add no_effect=is_refusal."
+)
+_HINT_MATCH_STATUS = (
     "an earlier request of the SDK could explain this status. If its retries are off, and the tool's only write is its "
     "last request, add a predicate for this status to no_effect"
 )
-_DECLARE_A_PREDICATE = "if the library also raises it for a timeout or a 5xx, declare a predicate for its refusals"
-_DECLARE_YOUR_OWN = (
+_HINT_USE_PREDICATE = "if the library also raises it for a timeout or a 5xx, declare a predicate for its refusals"
+_HINT_USER_STATUS = (
     "if the status is the backend's, and the tool's only write is its last request, add no_effect=is_refusal. Declare "
     "a class with a constant status itself, and raise it only where the tool cannot have written yet"
 )
-_RAISE_YOUR_OWN = "where the tool cannot have written yet, raise an exception class of your own, and declare that one"
+_HINT_RAISE_USER_CLASS = (
+    "where the tool cannot have written yet, raise an exception class of your own, and declare that one"
+)
 
 
-def error_tests(option: object) -> tuple[ErrorTest, ...]:
+def parse_error_matchers(option: object) -> tuple[ErrorMatcher, ...]:
     """Flatten the option into exception classes and predicates. Raises UsageError for anything else."""
     parts = option if isinstance(option, tuple | list) else getattr(option, "__args__", None)  # also `A | B`
     if parts is not None:
-        return tuple(test for part in parts for test in error_tests(part))
+        return tuple(matcher for part in parts for matcher in parse_error_matchers(part))
     if option is None:
         return ()
-    is_other_class = isinstance(option, type) and not issubclass(option, BaseException)
-    if not callable(option) or is_other_class or inspect.iscoroutinefunction(option):
+    is_non_exception_class = isinstance(option, type) and not issubclass(option, BaseException)
+    if not callable(option) or is_non_exception_class or inspect.iscoroutinefunction(option):
         raise UsageError(f"no_effect takes exception classes and plain predicates such as is_refusal: {option!r:.60}")
-    note_declaring_package()
+    register_calling_package()
     return (option,)
 
 
-def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
+def _evaluate(matcher: ErrorMatcher, error: BaseException) -> bool | type[Exception]:
     """Return whether the error matches or, if the predicate itself raises, the class of that exception."""
-    if isinstance(test, type):
-        return isinstance(error, test)
+    if isinstance(matcher, type):
+        return isinstance(error, matcher)
     try:
-        return isinstance(error, Exception) and truth_of(test(error))
+        return isinstance(error, Exception) and to_sync_bool(matcher(error))
     except Exception as failure:  # noqa: BLE001 - a user's predicate may raise anything
         return type(failure)
 
@@ -77,61 +81,61 @@ def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
 class NoEffectDeclaration:
     """One tool's `no_effect` option."""
 
-    def __init__(self, tool: str, tests: tuple[ErrorTest, ...]) -> None:
+    def __init__(self, tool: str, matchers: tuple[ErrorMatcher, ...]) -> None:
         self._tool = tool
-        self._tests = tests
-        self.has_is_refusal = is_refusal in tests
+        self._matchers = matchers
+        self.has_is_refusal = is_refusal in matchers
         self._warned: set[str] = set()
 
     def covers(self, error: BaseException) -> bool:
         """Return whether this error can be trusted to mean that the tool had no effect."""
-        matching = [test for test in self._tests if _apply(test, error) is True]
+        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error) is True]
         if not matching:
             return False
-        named = [test if isinstance(test, type) else type(error) for test in matching]
-        if any(map(is_authors_class, named)):
+        matched_classes = [matcher if isinstance(matcher, type) else type(error) for matcher in matching]
+        if any(map(is_user_class, matched_classes)):
             return True
-        is_deliberate = is_raised_by_author(error) and http_response_of(error) is None
-        if is_deliberate and not all(map(is_general_class, named)):
-            return own_kind_of(error) is not ErrorKind.LOST
-        return not shows_lost_request(error, is_deliberate=is_deliberate)
+        is_deliberate = is_raised_by_user(error) and extract_http_response(error) is None
+        if is_deliberate and not all(map(is_general_purpose_class, matched_classes)):
+            return classify_single(error) is not ErrorKind.LOST
+        return not indicates_lost_request(error, is_deliberate=is_deliberate)
 
     def warn_if_unchecked(self, error: BaseException) -> None:
         """Warn if a covered error matched only an SDK class and has no readable status, so it could hide a 5xx."""
-        matching = [test for test in self._tests if _apply(test, error) is True]
-        if not all(isinstance(test, type) and not is_authors_class(test) for test in matching):
+        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error) is True]
+        if not all(isinstance(matcher, type) and not is_user_class(matcher) for matcher in matching):
             return
-        is_local = package_of(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
-        if not is_local and not is_raised_by_author(error) and classify(error) == (ErrorKind.UNKNOWN, None):
+        is_local = get_top_package(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
+        if not is_local and not is_raised_by_user(error) and classify(error) == (ErrorKind.UNKNOWN, None):
             message = "no_effect names a library's class whose status cannot be read, so a 5xx would pass as no effect"
-            self._warn_once(message, type(error), _DECLARE_A_PREDICATE)
+            self._warn_once(message, type(error), _HINT_USE_PREDICATE)
 
-    def advise_on(self, error: BaseException) -> None:
+    def suggest_declaration(self, error: BaseException) -> None:
         """Log a hint on what to declare, after an error that `covers` rejected."""
-        results = [_apply(test, error) for test in self._tests]
+        results = [_evaluate(matcher, error) for matcher in self._matchers]
         for result in results:
             if isinstance(result, type):
                 self._warn_once("a predicate of no_effect has raised", result, "let it return a bool for any exception")
-        classified = classify(error)
-        kind, response = classified
+        classification = classify(error)
+        kind, response = classification
         if True in results:
             message = "no_effect names what may be the error of a lost request, so its call is in doubt"
-            self._warn_once(message, type(error), _RAISE_YOUR_OWN)
-        elif kind is ErrorKind.UNKNOWN and own_kind_of(error) is ErrorKind.REFUSED:
+            self._warn_once(message, type(error), _HINT_RAISE_USER_CLASS)
+        elif kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
             message = "the status of your own exception may not be the backend's, so its call is in doubt"
-            self._warn_once(message, type(error), _DECLARE_YOUR_OWN)
-        elif classified.is_refusal and response is not None and response.answers_read:
-            self._warn_once("a refused read leaves its call in doubt", type(error), _RAISE_YOUR_OWN)
-        elif classified.is_refusal:
-            add_advice(error, _DECLARE_IT)
-            self._warn_once("a refused request leaves its call in doubt", type(error), _DECLARE_IT)
+            self._warn_once(message, type(error), _HINT_USER_STATUS)
+        elif classification.is_refusal and response is not None and response.is_read_request:
+            self._warn_once("a refused read leaves its call in doubt", type(error), _HINT_RAISE_USER_CLASS)
+        elif classification.is_refusal:
+            add_advice(error, _HINT_USE_IS_REFUSAL)
+            self._warn_once("a refused request leaves its call in doubt", type(error), _HINT_USE_IS_REFUSAL)
         elif self.has_is_refusal and kind is ErrorKind.UNKNOWN:
             if response is None:
                 message = "is_refusal does not know this error, so its call is in doubt"
-                self._warn_once(message, type(error), _RAISE_YOUR_OWN)
+                self._warn_once(message, type(error), _HINT_RAISE_USER_CLASS)
             else:
                 message = f"is_refusal does not cover this {response.label}, so its call is in doubt"
-                self._warn_once(message, type(error), _DECLARE_THE_STATUS)
+                self._warn_once(message, type(error), _HINT_MATCH_STATUS)
 
     def _warn_once(self, message: str, error_class: type, advice: str) -> None:
         if message not in self._warned:
@@ -141,4 +145,4 @@ class NoEffectDeclaration:
 
 def strip_advice(detail: str) -> str:
     """Remove the developer hint from a stored error detail, leaving the message."""
-    return detail.removeprefix(_DECLARE_IT).lstrip()
+    return detail.removeprefix(_HINT_USE_IS_REFUSAL).lstrip()

@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from epochfence.clients.tool_errors.authorship import find_authors_frame
+from epochfence.clients.tool_errors.authorship import find_user_frame
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.protocol.conventions.remarks import bounded
 from epochfence.text.secret_masking import without_credentials
 
-_WITHHELD = "__withheld_from_the_log__"
-_BESIDE_A_VALUE = "__raised_beside_an_unlogged_value__"
-_ADVICE = "__advice_for_the_log__"
+_WITHHELD_ATTR = "__withheld_from_the_log__"
+_UNLOGGED_VALUE_ATTR = "__raised_beside_an_unlogged_value__"
+_ADVICE_ATTR = "__advice_for_the_log__"
 
 
 def withhold_message(error: BaseException, *, only_clients: bool = False) -> None:
@@ -26,59 +26,59 @@ def withhold_message(error: BaseException, *, only_clients: bool = False) -> Non
     `only_clients` means that the only unlogged arguments are client objects, so the fields of a declared error may
     still be stored.
     """
-    vars(error)[_WITHHELD] = True
+    vars(error)[_WITHHELD_ATTR] = True
     if not only_clients:
-        vars(error)[_BESIDE_A_VALUE] = True
+        vars(error)[_UNLOGGED_VALUE_ATTR] = True
 
 
 def is_withheld(error: BaseException) -> bool:
     """Return whether the error, or any error in its chain, was passed to `withhold_message`."""
-    return _has_mark(error, _WITHHELD)
+    return _has_mark(error, _WITHHELD_ATTR)
 
 
-def may_repeat_unlogged_value(error: BaseException) -> bool:
+def may_leak_unlogged_value(error: BaseException) -> bool:
     """Like `is_withheld`, but ignore errors that were withheld only because of client objects."""
-    return _has_mark(error, _BESIDE_A_VALUE)
+    return _has_mark(error, _UNLOGGED_VALUE_ATTR)
 
 
 def _has_mark(error: BaseException, mark: str) -> bool:
     seen = set[int]()
     pending = [error]
     while pending:
-        each = pending.pop()
-        if mark in vars(each):
+        current = pending.pop()
+        if mark in vars(current):
             return True
-        seen.add(id(each))
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        behind = (each.__cause__, each.__context__, *members)
-        pending += [other for other in behind if other is not None and id(other) not in seen]
+        seen.add(id(current))
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        linked = (current.__cause__, current.__context__, *members)
+        pending += [other for other in linked if other is not None and id(other) not in seen]
     return False
 
 
 def add_advice(error: BaseException, advice: str) -> None:
     """Attach a hint that is shown with the error in the log and in alerts."""
-    vars(error)[_ADVICE] = advice
+    vars(error)[_ADVICE_ATTR] = advice
 
 
-def logged_detail(error: BaseException, *, has_messages: bool) -> str:
+def format_log_detail(error: BaseException, *, include_message: bool) -> str:
     """Return the text stored next to the error's class name. `include_message` is the `error_messages` setting."""
     message = ""
-    if has_messages and not is_withheld(error):
-        message = without_credentials(message_of(error))
-    return " ".join(filter(None, (vars(error).get(_ADVICE), message)))
+    if include_message and not is_withheld(error):
+        message = without_credentials(safe_str(error))
+    return " ".join(filter(None, (vars(error).get(_ADVICE_ATTR), message)))
 
 
-def message_of(error: BaseException) -> str:
+def safe_str(error: BaseException) -> str:
     """Return `str(error)` without lone surrogates, or "" if `__str__` raises."""
     with suppress(Exception):
         return str(error).encode(errors="replace").decode()
     return ""
 
 
-def reason_of(error: BaseException) -> str:
+def format_refusal_reason(error: BaseException) -> str:
     """Return a one-line reason for a refusal. Prefer the response body, which HTTP clients omit from messages."""
     response = classify(error).response
-    reason = message_of(error)
+    reason = safe_str(error)
     if response is not None:
         with suppress(Exception):  # a streamed body that was not read
             if body := response.read_body():
@@ -89,10 +89,10 @@ def reason_of(error: BaseException) -> str:
 def locate_error(error: BaseException) -> dict[str, str]:
     """Return logging fields: `at` is the line in user code, and `raised_at` the library line that raised, if any."""
     innermost = list(traceback.walk_tb(error.__traceback__))[-1]
-    authors = find_authors_frame(error)
-    if authors is None or authors == innermost:
+    user_frame = find_user_frame(error)
+    if user_frame is None or user_frame == innermost:
         return {"at": _format_frame(*innermost)}
-    return {"at": _format_frame(*authors), "raised_at": _format_frame(*innermost)}
+    return {"at": _format_frame(*user_frame), "raised_at": _format_frame(*innermost)}
 
 
 def _format_frame(frame: FrameType, line: int) -> str:

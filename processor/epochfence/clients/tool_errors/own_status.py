@@ -10,21 +10,23 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from types import FunctionType
 
-from epochfence.clients.tool_errors.responses import status_in, values_at
+from epochfence.clients.tool_errors.responses import find_status, iter_attributes
 
-_FIELDS = ("status_code", "status", "http_status")
+_STATUS_FIELDS = ("status_code", "status", "http_status")
 
 
 def may_come_from_backend(error: BaseException, status: int) -> bool:
     """Return whether the status is in an attached response, or in a field that the class does not hard-code."""
-    if status in map(status_in, values_at(error, "response resp")):
+    if status in map(find_status, iter_attributes(error, "response resp")):
         return True
-    return status in values_at(error, " ".join(_FIELDS)) and not _is_constant(type(error), HTTPStatus(status))
+    return status in iter_attributes(error, " ".join(_STATUS_FIELDS)) and not _is_hard_coded(
+        type(error), HTTPStatus(status)
+    )
 
 
-def _is_constant(error_class: type, status: HTTPStatus) -> bool:
+def _is_hard_coded(error_class: type, status: HTTPStatus) -> bool:
     """Look for the status as a number, or as a name like `HTTPStatus.BAD_REQUEST` or `HTTP_400_BAD_REQUEST`."""
-    for constant in _list_constants(error_class):
+    for constant in _iter_constants(error_class):
         if isinstance(constant, int) and constant == status:
             return True
         if isinstance(constant, str) and (constant == status.name or constant.startswith(f"HTTP_{status.value}_")):
@@ -32,14 +34,14 @@ def _is_constant(error_class: type, status: HTTPStatus) -> bool:
     return False
 
 
-def _list_constants(error_class: type) -> Iterator[object]:
+def _iter_constants(error_class: type) -> Iterator[object]:
     """Yield the class attributes, and the defaults and literals of constructors and status properties."""
     for base in error_class.__mro__:
         for name, member in vars(base).items():
             function = member.fget if isinstance(member, property) else member
             if not isinstance(function, FunctionType):
                 yield member
-            elif name in ("__init__", *_FIELDS):
+            elif name in ("__init__", *_STATUS_FIELDS):
                 yield from function.__defaults__ or ()
                 yield from (function.__kwdefaults__ or {}).values()
                 yield from _list_literals(function)
@@ -51,4 +53,6 @@ def _list_literals(function: FunctionType) -> list[object]:
     # A comparison, as in `400 <= status < 500`, suggests that the status is an input and not hard-coded.
     if any(instruction.opname == "COMPARE_OP" for instruction in instructions):
         return []
-    return [each.argval for each in instructions if each.opname.startswith(("LOAD_", "RETURN_CONST"))]
+    return [
+        instruction.argval for instruction in instructions if instruction.opname.startswith(("LOAD_", "RETURN_CONST"))
+    ]

@@ -12,13 +12,20 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
-from epochfence.clients.tool_errors.table import BY_HTTP_STATUS, OWN_ANSWERS, STATUS_OF_GRPC_CODE, class_names
+from epochfence.clients.tool_errors.table import (
+    BY_HTTP_STATUS,
+    HTTP_STATUS_BY_GRPC_CODE,
+    WEB_FRAMEWORK_ERRORS,
+    get_mro_names,
+)
 
-_STATUS = "status_code status http_status resp.status response.status_code response.status response_code"
-_POSSIBLE_STATUS = "code errcode error_code http_code http_status_code response_status response_status_code statusCode"
-_HEADERS = "response.headers headers resp"
-_METHOD = "response.request.method request.method request_info.method response.http_verb fp._method method"
-_BODY = "response.text body content"
+_STATUS_PATHS = "status_code status http_status resp.status response.status_code response.status response_code"
+_POSSIBLE_STATUS_PATHS = (
+    "code errcode error_code http_code http_status_code response_status response_status_code statusCode"
+)
+_HEADER_PATHS = "response.headers headers resp"
+_METHOD_PATHS = "response.request.method request.method request_info.method response.http_verb fp._method method"
+_BODY_PATHS = "response.text body content"
 
 _REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 """Excludes 302 and 303, which may follow a successful POST."""
@@ -38,7 +45,7 @@ class HttpResponse:
     """The API's error code, prefixed with the library name, as in `stripe.rate_limit`."""
     has_known_retries: bool = False
     """Whether the library's retry behavior is known."""
-    follows_doubt: bool = False
+    may_follow_write: bool = False
     """Whether the library sent an earlier request that may have been executed."""
     hides_retries: bool = False
     """Whether the library may have retried without recording it."""
@@ -55,36 +62,38 @@ class HttpResponse:
         return f"gRPC {self.grpc_code}" if self.grpc_code else f"HTTP {self.status}"
 
     @property
-    def answers_read(self) -> bool:
+    def is_read_request(self) -> bool:
         return self.method in ("GET", "HEAD")
 
 
-def http_response_of(error: BaseException) -> HttpResponse | None:
+def extract_http_response(error: BaseException) -> HttpResponse | None:
     """Return the error response in this exception, ignoring its chain, or None."""
-    names = class_names(error)
-    if not OWN_ANSWERS.isdisjoint(names):
+    names = get_mro_names(error)
+    if not WEB_FRAMEWORK_ERRORS.isdisjoint(names):
         return None
-    known = next((_KNOWN_RETRIES[name] for name in names if name in _KNOWN_RETRIES), None)
+    extractor = next((_EXTRACTOR_BY_CLASS[name] for name in names if name in _EXTRACTOR_BY_CLASS), None)
     with suppress(Exception):  # it has no status, or was made by hand
-        if known is not None:
-            return replace(known(error), has_known_retries=True)
-        response = _of_grpc(error) if "grpc.RpcError" in names else _of_any_sdk(error)
+        if extractor is not None:
+            return replace(extractor(error), has_known_retries=True)
+        response = _from_grpc(error) if "grpc.RpcError" in names else _from_any_sdk(error)
         if response.status >= 300:
             return response
     return None
 
 
-def values_at(holder: object, paths: str) -> Iterator[Any]:
+def iter_attributes(source: object, paths: str) -> Iterator[Any]:
     """Yield the non-None attribute values at these space-separated dotted paths."""
     for path in paths.split():
         with suppress(Exception):  # a property may raise anything
-            if (value := attrgetter(path)(holder)) is not None:
+            if (value := attrgetter(path)(source)) is not None:
                 yield value
 
 
-def status_in(holder: object) -> int | None:
+def find_status(source: object) -> int | None:
     """Return the HTTP status of an exception or response, if it has one."""
-    statuses = (value for value in values_at(holder, _STATUS) if isinstance(value, int) and 200 <= value < 600)
+    statuses = (
+        value for value in iter_attributes(source, _STATUS_PATHS) if isinstance(value, int) and 200 <= value < 600
+    )
     return next(map(int, statuses), None)
 
 
@@ -93,102 +102,106 @@ def hints_at_server_error(error: BaseException) -> bool:
 
     The code may not be an HTTP status, so use this only to rule out a refusal.
     """
-    if status_in(error) is not None or not OWN_ANSWERS.isdisjoint(class_names(error)):
+    if find_status(error) is not None or not WEB_FRAMEWORK_ERRORS.isdisjoint(get_mro_names(error)):
         return False
-    codes = (value for value in values_at(error, f"{_STATUS} {_POSSIBLE_STATUS}") if isinstance(value, int | str))
+    codes = (
+        value
+        for value in iter_attributes(error, f"{_STATUS_PATHS} {_POSSIBLE_STATUS_PATHS}")
+        if isinstance(value, int | str)
+    )
     return any(re.fullmatch(r"408|5\d\d", str(code)) for code in codes)
 
 
-def text_at(holder: object, paths: str) -> str:
+def find_text(source: object, paths: str) -> str:
     """Return the first str or bytes attribute at these paths as text, or ""."""
-    text = next((value for value in values_at(holder, paths) if isinstance(value, str | bytes)), "")
+    text = next((value for value in iter_attributes(source, paths) if isinstance(value, str | bytes)), "")
     return text.decode(errors="replace") if isinstance(text, bytes) else text
 
 
-def _of_any_sdk(error: BaseException) -> HttpResponse:
-    status = status_in(error)
+def _from_any_sdk(error: BaseException) -> HttpResponse:
+    status = find_status(error)
     if status is None:
         raise LookupError("the error has no status")
     return HttpResponse(
         status,
-        headers=next((value for value in values_at(error, _HEADERS) if hasattr(value, "items")), None),
-        method=text_at(error, _METHOD).upper(),
-        follows_doubt=_shows_earlier_write(error),
-        read_body=lambda: text_at(error, _BODY),
+        headers=next((value for value in iter_attributes(error, _HEADER_PATHS) if hasattr(value, "items")), None),
+        method=find_text(error, _METHOD_PATHS).upper(),
+        may_follow_write=_history_may_include_write(error),
+        read_body=lambda: find_text(error, _BODY_PATHS),
     )
 
 
-def _shows_earlier_write(error: BaseException) -> bool:
+def _history_may_include_write(error: BaseException) -> bool:
     """Check earlier redirects, auth challenges and urllib3 retries for a request that may have been executed.
 
     An entry without a status got no response, so it counts as one.
     """
-    histories = values_at(error, "history response.history response.raw.retries.history")
-    statuses = [status_in(earlier) for history in histories for earlier in history]
+    histories = iter_attributes(error, "history response.history response.raw.retries.history")
+    statuses = [find_status(earlier) for history in histories for earlier in history]
     return any(status not in _REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in statuses)
 
 
-def _of_grpc(error: Any) -> HttpResponse:
+def _from_grpc(error: Any) -> HttpResponse:
     name = error.code().name
-    status = STATUS_OF_GRPC_CODE.get(name, 500)
+    status = HTTP_STATUS_BY_GRPC_CODE.get(name, 500)
     return HttpResponse(status, grpc_code=name, service_code=f"grpc.{name}", read_body=lambda: error.details())
 
 
-def _of_aiohttp(error: Any) -> HttpResponse:
+def _from_aiohttp(error: Any) -> HttpResponse:
     """Account for two aiohttp behaviors that can make an executed request look refused.
 
     - client_reqrep.py reports an unparsable response as 400, with the parser's error as the cause.
     - client.py silently resends a PUT or DELETE after a disconnect, which may fail because the first one succeeded.
     """
-    response = _of_any_sdk(error)
-    is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in class_names(error.__cause__)
+    response = _from_any_sdk(error)
+    is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in get_mro_names(error.__cause__)
     may_be_resent = response.method in ("PUT", "DELETE")
-    may_meet_itself = may_be_resent and response.status in (404, 409, 410, 412)
-    follows_doubt = is_unparsed or may_meet_itself or response.follows_doubt
-    return replace(response, follows_doubt=follows_doubt, hides_retries=may_be_resent)
+    may_be_caused_by_resend = may_be_resent and response.status in (404, 409, 410, 412)
+    may_follow_write = is_unparsed or may_be_caused_by_resend or response.may_follow_write
+    return replace(response, may_follow_write=may_follow_write, hides_retries=may_be_resent)
 
 
-def _of_urllib(error: Any) -> HttpResponse:
-    return replace(_of_any_sdk(error), read_body=lambda: error.fp.peek().decode(errors="replace"))
+def _from_urllib(error: Any) -> HttpResponse:
+    return replace(_from_any_sdk(error), read_body=lambda: error.fp.peek().decode(errors="replace"))
 
 
-def _of_botocore(error: Any) -> HttpResponse:
+def _from_botocore(error: Any) -> HttpResponse:
     """botocore records only a retry count, so assume that any retried request may have been executed."""
     metadata = error.response["ResponseMetadata"]
     return HttpResponse(
         int(metadata["HTTPStatusCode"]),
         metadata.get("HTTPHeaders"),
         service_code=f"botocore.{error.response.get('Error', {}).get('Code')}",
-        follows_doubt=bool(metadata.get("RetryAttempts")),
+        may_follow_write=bool(metadata.get("RetryAttempts")),
     )
 
 
-def _of_stripe(error: Any) -> HttpResponse:
+def _from_stripe(error: Any) -> HttpResponse:
     """Stripe retries silently, and an IdempotencyError means that an earlier request used this key."""
     return replace(
-        _of_any_sdk(error),
-        service_code=f"stripe.{text_at(error, 'code error.code')}",
-        follows_doubt="stripe.IdempotencyError" in class_names(error) or error.http_status == 409,
+        _from_any_sdk(error),
+        service_code=f"stripe.{find_text(error, 'code error.code')}",
+        may_follow_write="stripe.IdempotencyError" in get_mro_names(error) or error.http_status == 409,
         hides_retries=True,
     )
 
 
-def _of_openai(error: Any) -> HttpResponse:
+def _from_openai(error: Any) -> HttpResponse:
     """The OpenAI and Anthropic SDKs count retries in a request header (_base_client.py)."""
     was_retried = error.request.headers.get("x-stainless-retry-count") != "0"
-    return replace(_of_any_sdk(error), follows_doubt=was_retried)
+    return replace(_from_any_sdk(error), may_follow_write=was_retried)
 
 
-_KNOWN_RETRIES: dict[str, Callable[[Any], HttpResponse]] = {
-    "httpx.HTTPStatusError": _of_any_sdk,
-    "httpx2.HTTPStatusError": _of_any_sdk,
-    "requests.HTTPError": _of_any_sdk,
-    "aiohttp.ClientResponseError": _of_aiohttp,
-    "urllib.HTTPError": _of_urllib,
-    "botocore.ClientError": _of_botocore,
-    "stripe.StripeError": _of_stripe,
-    "openai.APIStatusError": _of_openai,
-    "anthropic.APIStatusError": _of_openai,
+_EXTRACTOR_BY_CLASS: dict[str, Callable[[Any], HttpResponse]] = {
+    "httpx.HTTPStatusError": _from_any_sdk,
+    "httpx2.HTTPStatusError": _from_any_sdk,
+    "requests.HTTPError": _from_any_sdk,
+    "aiohttp.ClientResponseError": _from_aiohttp,
+    "urllib.HTTPError": _from_urllib,
+    "botocore.ClientError": _from_botocore,
+    "stripe.StripeError": _from_stripe,
+    "openai.APIStatusError": _from_openai,
+    "anthropic.APIStatusError": _from_openai,
 }
 
 
@@ -208,26 +221,26 @@ def may_follow_resend(error: BaseException) -> bool:
     loop.
     """
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if "urllib3.MaxRetryError" in class_names(error):
+    if "urllib3.MaxRetryError" in get_mro_names(error):
         return [frame.f_code.co_qualname for frame in frames].count("HTTPConnectionPool.urlopen") != 1
-    of_slack = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("slack_sdk.")]
-    return any(getattr(frame.f_locals.get("retry_state"), "current_attempt", 0) for frame in of_slack)
+    slack_frames = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("slack_sdk.")]
+    return any(getattr(frame.f_locals.get("retry_state"), "current_attempt", 0) for frame in slack_frames)
 
 
-def sqlstate_of(error: BaseException) -> str:
+def extract_sqlstate(error: BaseException) -> str:
     """Return the SQLSTATE of a database driver's error, or ""."""
-    if "pg8000.DatabaseError" in class_names(error) and error.args and isinstance(error.args[0], dict):
+    if "pg8000.DatabaseError" in get_mro_names(error) and error.args and isinstance(error.args[0], dict):
         return str(error.args[0].get("C", ""))
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
-def smtp_reply_of(error: Any) -> int | None:
+def extract_smtp_code(error: Any) -> int | None:
     """Return the code with which an SMTP server rejected a message, the lowest if there are several recipients.
 
     Only subclasses of SMTPResponseException count. `SMTP.__exit__` raises the base class when QUIT fails, after the
     message was accepted.
     """
-    names = class_names(error)
+    names = get_mro_names(error)
     if "smtplib.SMTPRecipientsRefused" in names:
         return min((code for code, _ in error.recipients.values()), default=None)
     if "smtplib.SMTPResponseException" in names[1:]:

@@ -25,7 +25,7 @@ from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.open_calls import UnfinishedCall, hash_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
-from epochfence.clients.round_trip import end_tasks
+from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
 from epochfence.compat.mcp_proxy.untold_calls import import_untold_calls
 from epochfence.errors import EpochfenceError
@@ -162,7 +162,7 @@ class ProxyFence(SessionFence):
                 finally:
                     self._ready.clear()
                     self._finishing.recipients.drop_unread_notes()
-                    await end_tasks(list(deleting))
+                    await cancel_and_wait(list(deleting))
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
         return self._bodies.whole(body)

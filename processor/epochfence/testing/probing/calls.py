@@ -20,11 +20,11 @@ from epochfence.agents.undo_and_lookup import to_runtime_tool
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.tools import Effect, PersonNeeded
-from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
+from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.returned_work import require_has_run, run_to_end
+from epochfence.clients.returned_work import await_fully, require_has_run
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.system.event_loops import running_loop
@@ -80,10 +80,10 @@ class ProbedCall(StandIn):
     def may_be_retried(self) -> bool:
         """Whether the fence would retry the latest attempt, provided that a retry cannot duplicate the effect."""
         attempts = self._running.attempt
-        verdict = verdict_of(
+        verdict = classify_attempt(
             self.error,
-            is_declared=self.is_refused,
-            follows_doubt=attempts > 1,
+            is_declared_no_effect=self.is_refused,
+            earlier_in_doubt=attempts > 1,
             trusts_own_status=self._core.trusts_own_status,
         )
         return verdict is AttemptVerdict.IN_DOUBT and self._core.finishes and self._core.has_attempt_after(attempts)
@@ -103,7 +103,7 @@ class ProbedCall(StandIn):
     async def attempt(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Run one attempt of an async tool."""
         with self._trying():
-            self.returned = await run_to_end(self.tool.function(*args, **named))
+            self.returned = await await_fully(self.tool.function(*args, **named))
 
     def attempt_blocking(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Run one attempt of a sync tool. If it returns an awaitable, await that on the probe's event loop."""
@@ -113,7 +113,7 @@ class ProbedCall(StandIn):
             if self._was_awaitable and self.is_in_own_loop:
                 raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
             if self._was_awaitable:
-                self.returned = asyncio.run_coroutine_threadsafe(run_to_end(self.returned), self._loop).result()
+                self.returned = asyncio.run_coroutine_threadsafe(await_fully(self.returned), self._loop).result()
 
     @property
     def is_in_own_loop(self) -> bool:
@@ -209,7 +209,7 @@ class ProbedCall(StandIn):
         if not inner.has_succeeded:
             inner.attempt_blocking(args, named)
         if tool.wraps_coroutine_function and inner._was_awaitable:
-            return run_to_end(inner._result())
+            return await_fully(inner._result())
         return inner._result()
 
     async def _open_inner(self, given: CallArguments) -> "ProbedCall":

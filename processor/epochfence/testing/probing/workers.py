@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from epochfence.clients.returned_work import run_to_end
+from epochfence.clients.returned_work import await_fully
 
 Value = TypeVar("Value")
 
@@ -37,9 +37,9 @@ class _DaemonExecutor(ThreadPoolExecutor):
 async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
     """Await an async function, or run a sync function in a daemon thread."""
     if inspect.iscoroutinefunction(function):
-        return await run_to_end(function(*args))
+        return await await_fully(function(*args))
     answer = await asyncio.get_running_loop().run_in_executor(_DaemonExecutor(), copy_context().run, function, *args)
-    return await run_to_end(answer)
+    return await await_fully(answer)
 
 
 def run_detached(work: Coroutine[Any, Any, Value]) -> Value:

@@ -238,8 +238,8 @@ def test_a_question_tells_the_state_of_a_call_and_changes_nothing():
     ],
 )
 def test_the_right_to_start_is_of_a_prompt_opening_or_else_of_the_first_question(why, waited_ms, later, holder):
-    opening = SimpleNamespace(event_id=id_with(why), waited_ms=waited_ms)
-    facts = [opening, *(SimpleNamespace(event_id=event_id, waited_ms=0) for event_id in later)]
+    opening = SimpleNamespace(event_id=id_with(why), decision_latency_ms=waited_ms)
+    facts = [opening, *(SimpleNamespace(event_id=event_id, decision_latency_ms=0) for event_id in later)]
     assert right_to_start.holder(facts) == (opening.event_id if holder == "opening" else holder)
 
 
