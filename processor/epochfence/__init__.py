@@ -8,7 +8,7 @@ Exports are imported lazily. `epochfence.public.PUBLIC_API` lists the full publi
 
 from typing import TYPE_CHECKING
 
-from epochfence.compat.import_paths import keep_earlier_names
+from epochfence.compat.import_paths import install_legacy_import_hooks
 from epochfence.public import import_when_used
 
 if TYPE_CHECKING:
@@ -21,4 +21,4 @@ else:
 __all__ = ["Fence", "NotDone", "connect", "fenced", "is_refusal", "this_call"]
 __version__ = "0.7.0.dev0"
 
-keep_earlier_names()
+install_legacy_import_hooks()

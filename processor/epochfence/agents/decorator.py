@@ -289,8 +289,8 @@ def _wrap_tool(tool: FencedTool) -> Any:
             execution = PENDING_EXECUTION.get()
             if execution is None or execution.tool is not tool:
                 return await _find_fence(tool).call_function(tool, args, kwargs)
-            with execution.started():
-                return execution.keep(await await_fully(function(*args, **kwargs)))
+            with execution.function_scope():
+                return execution.record_return(await await_fully(function(*args, **kwargs)))
     else:
 
         @wraps(function)
@@ -298,8 +298,8 @@ def _wrap_tool(tool: FencedTool) -> Any:
             execution = PENDING_EXECUTION.get()
             if execution is None or execution.tool is not tool:
                 return _find_fence(tool).call_plain_function(tool, args, kwargs)
-            with execution.started():
-                return execution.keep(function(*args, **kwargs))
+            with execution.function_scope():
+                return execution.record_return(function(*args, **kwargs))
 
     wrapper.__fenced__ = tool  # type: ignore[attr-defined]
     return wrapper

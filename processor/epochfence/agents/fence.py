@@ -58,7 +58,7 @@ from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
-from epochfence.compat.agents.whole_runs import WholeRuns
+from epochfence.compat.agents.whole_runs import LegacyRunMixin
 from epochfence.errors import EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.system.asyncio_compat import timeout
@@ -93,7 +93,7 @@ class FenceOptions(TypedDict, total=False):
     show_errors: bool
 
 
-class Fence(WholeRuns):
+class Fence(LegacyRunMixin):
     """Runs fenced tools and records their calls in the log. Safe to share between threads and event loops.
 
     Create it with `open`, or with `start` in a program without an event loop.

@@ -326,7 +326,7 @@ class ToolLoop:
             last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
             return f"{hash_turn_id(self._conversation, self._turn_ids.turn)} {kinds[last_user_index:].count(MessageKind.MODEL)}"
         texts = turn and turn.texts()
-        key = texts and texts.without_older().salted(self._conversation).request.key
+        key = texts and texts.trim_to_base().with_salt(self._conversation).request.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------

@@ -37,8 +37,8 @@ from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.conversations import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
-from epochfence.compat.agents.placement import KeptHistory
-from epochfence.compat.agents.rewinding import bookmark_at_end
+from epochfence.compat.agents.placement import RetainedHistory
+from epochfence.compat.agents.rewinding import fetch_end_bookmark
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 
@@ -281,13 +281,13 @@ async def check_rewind(fence: Fence, history: History) -> None:
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
     texts = None if history.turn is None else history.turn.texts()
-    retained = KeptHistory(
-        None if texts is None else texts.salted(conversation),
+    retained = RetainedHistory(
+        None if texts is None else texts.with_salt(conversation),
         _count_results(history),
         history.messages,
         history.has_all_calls,
     )
-    return await bookmark_at_end(reader, conversation, history.bookmark, retained)
+    return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
 async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Missed:

@@ -19,7 +19,7 @@ from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
 from epochfence.clients.token import FenceToken
-from epochfence.compat.calls.undo_barrier import RecentOlderReplicas
+from epochfence.compat.calls.undo_barrier import LegacyReplicaActivity
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import finished_by
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
@@ -104,7 +104,7 @@ class OpenCalls:
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
         self.missing_tools: set[str] = set()
         """Unregistered tools whose calls this process has escalated."""
-        self.older_replicas = RecentOlderReplicas()
+        self.older_replicas = LegacyReplicaActivity()
         self._call_ids_by_target: dict[Target, set[str]] = {}
         self._target_by_call_id: dict[str, Target] = {}
         self._watched_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_WATCHED_TARGETS)
@@ -238,7 +238,7 @@ class OpenCalls:
     def _detect_legacy_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """Treat a non-finishing call of a finishing tool as a sign that an older replica is still running."""
         if call.tool.finishes and not call.is_finishing and not is_undo(call.call_id):
-            self.older_replicas.note_call(call.tool.name, opened_ms)
+            self.older_replicas.record_call(call.tool.name, opened_ms)
 
     def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
         """Resume tracking a call that got a late result with no epochs left. None if only an operator can act."""

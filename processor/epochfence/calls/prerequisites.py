@@ -30,7 +30,7 @@ from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import Run, RunEvent, RunPhase
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.compat.calls.undo_barrier import bar_older_replicas
+from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
@@ -277,7 +277,7 @@ class Prerequisites:
             # Opening took so long that a newer exclusive run may have stopped waiting for this call.
             await self._check_exclusive_run(None)
         await self._record_key_use(run)
-        if self._needs_legacy_barrier() and not await bar_older_replicas(
+        if self._needs_legacy_barrier() and not await set_undo_barrier(
             self._call_log, CallRef(run.call_id, run.incarnation)
         ):
             return None
@@ -297,7 +297,7 @@ class Prerequisites:
         """Return whether older replicas may be running. If not, the barrier is deferred until the call is in doubt."""
         if not self._tool.finishes:
             return False
-        return self._services.open_calls.older_replicas.may_run(self._tool.name, self._call_log.now_ms())
+        return self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms())
 
     async def _protect_from_late_undo(self, run: Run) -> None:
         """Record this call under its target if an undone duplicate may still return a late result.

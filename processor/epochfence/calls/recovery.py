@@ -39,8 +39,8 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.planner_call import may_have_unused_start_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
-from epochfence.compat.calls.older_replicas import OlderReplicas
-from epochfence.compat.calls.undo_barrier import bar_older_replicas
+from epochfence.compat.calls.older_replicas import LegacyReplicaMonitor
+from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
@@ -96,7 +96,7 @@ class CallRecovery(RecoveryPolicy):
         )
         self._call_log = call_log
         self._open_calls = open_calls
-        self._older_replicas = OlderReplicas(call_log, open_calls)
+        self._older_replicas = LegacyReplicaMonitor(call_log, open_calls)
         self._connection = call_log.connection
         self._alerts = AlertDeduplicator(call_log, on_attention)
         self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
@@ -176,7 +176,7 @@ class CallRecovery(RecoveryPolicy):
         for observe in self.observers:
             observe(committed.decision)
         self._skipped_calls.apply(committed)
-        work = self._older_replicas.work_after(committed)
+        work = self._older_replicas.check_decision(committed)
         if work is not None:
             self.spawn(work)
         call = self._open_calls.apply(committed)
@@ -329,7 +329,7 @@ class CallRecovery(RecoveryPolicy):
         attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
         # An empty ledger means that the process died during the first attempt.
         if not entry_count:
-            await bar_older_replicas(self._call_log, ref)
+            await set_undo_barrier(self._call_log, ref)
         if attempts.ending is not None:
             return 0
         return min(

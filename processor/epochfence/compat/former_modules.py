@@ -5,12 +5,12 @@ from importlib import import_module
 from importlib.util import find_spec
 
 
-def names_of(package: str, module: str) -> Callable[[str], object]:
+def make_forwarding_getattr(package: str, module: str) -> Callable[[str], object]:
     """Return a `__getattr__` for `package` that forwards attribute lookups to its submodule `module`."""
 
-    def find(name: str) -> object:
+    def module_getattr(name: str) -> object:
         if name.startswith("__") or find_spec(f"{package}.{name}") is not None:
             raise AttributeError(name)  # the import system goes on to load the module with this name
         return getattr(import_module(f"{package}.{module}"), name)
 
-    return find
+    return module_getattr

@@ -376,10 +376,10 @@ RENAMED_IN_PLACE = {
 Compiled modules define their aliases in their own source, because other compiled modules load them without a finder.
 """
 
-_PACKAGE = "epochfence."
+_PACKAGE_PREFIX = "epochfence."
 
 
-class _Moved(ModuleType):
+class _MovedModule(ModuleType):
     """A proxy that forwards attribute reads and monkeypatches to the module's new location."""
 
     def __init__(self, name: str) -> None:
@@ -387,74 +387,80 @@ class _Moved(ModuleType):
         self.__unpatched__: dict[str, object] = {}
 
     def __getattr__(self, name: str) -> object:
-        home = self._home_of(name)
-        if home is None:
+        target_module = self._import_target(name)
+        if target_module is None:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        if name == "__all__" and not hasattr(home, name):
-            return [each for each in dir(self) if not each.startswith("_")]
-        return attrgetter(self._today(name))(home)
+        if name == "__all__" and not hasattr(target_module, name):
+            return [attribute for attribute in dir(self) if not attribute.startswith("_")]
+        return attrgetter(self._get_current_name(name))(target_module)
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name.startswith("__") or isinstance(value, _Moved) or (home := self._home_of(name)) is None:
+        if (
+            name.startswith("__")
+            or isinstance(value, _MovedModule)
+            or (target_module := self._import_target(name)) is None
+        ):
             super().__setattr__(name, value)  # the import system sets these
         else:
             if hasattr(self, name):
                 self.__unpatched__.setdefault(name, getattr(self, name))
-            setattr(home, self._today(name), value)
+            setattr(target_module, self._get_current_name(name), value)
 
     def __delattr__(self, name: str) -> None:
-        if name in vars(self) or (home := self._home_of(name)) is None:
+        if name in vars(self) or (target_module := self._import_target(name)) is None:
             super().__delattr__(name)
         # mock and pytest undo a patch with `del` if the attribute was not in the module's `__dict__`.
         elif name in self.__unpatched__:
-            setattr(home, self._today(name), self.__unpatched__.pop(name))
+            setattr(target_module, self._get_current_name(name), self.__unpatched__.pop(name))
         else:
-            delattr(home, name)
+            delattr(target_module, name)
 
     def __dir__(self) -> list[str]:
-        start = f"{self.__name__.removeprefix(_PACKAGE)}."
-        elsewhere = [name.removeprefix(start) for name in (*ELSEWHERE, *RENAMED) if name.startswith(start)]
-        home = self._home_of("")
-        return sorted({*(dir(home) if home else ()), *elsewhere})
+        prefix = f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}."
+        relocated = [name.removeprefix(prefix) for name in (*ELSEWHERE, *RENAMED) if name.startswith(prefix)]
+        target_module = self._import_target("")
+        return sorted({*(dir(target_module) if target_module else ()), *relocated})
 
-    def _today(self, name: str) -> str:
-        return RENAMED.get(f"{self.__name__.removeprefix(_PACKAGE)}.{name}", name)
+    def _get_current_name(self, name: str) -> str:
+        return RENAMED.get(f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}.{name}", name)
 
-    def _home_of(self, name: str) -> ModuleType | None:
+    def _import_target(self, name: str) -> ModuleType | None:
         """Import the module that now defines `name`. Return None for an old package that held only submodules."""
-        earlier = self.__name__.removeprefix(_PACKAGE)
-        today = ELSEWHERE.get(f"{earlier}.{name}", MOVED.get(earlier))
-        return None if today is None else import_module(_PACKAGE + today)
+        old_path = self.__name__.removeprefix(_PACKAGE_PREFIX)
+        new_path = ELSEWHERE.get(f"{old_path}.{name}", MOVED.get(old_path))
+        return None if new_path is None else import_module(_PACKAGE_PREFIX + new_path)
 
 
-class _Finder:
+class _MovedModuleFinder:
     """Finder and loader for old module paths. It is last on `sys.meta_path`, so real modules take precedence."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not fullname.startswith(_PACKAGE):
+        if not fullname.startswith(_PACKAGE_PREFIX):
             return None
-        name = fullname.removeprefix(_PACKAGE)
-        is_package = any(earlier.startswith(f"{name}.") for earlier in MOVED)
+        name = fullname.removeprefix(_PACKAGE_PREFIX)
+        is_package = any(old_path.startswith(f"{name}.") for old_path in MOVED)
         return ModuleSpec(fullname, cast(Any, self), is_package=is_package) if name in MOVED or is_package else None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = _Moved(spec.name)
+        module = _MovedModule(spec.name)
         if spec.submodule_search_locations is not None:
             # Using the new package's path would load its submodules a second time.
             module.__path__ = []
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        today = MOVED.get(module.__name__.removeprefix(_PACKAGE))
-        if today is not None:
-            warnings.warn(f"{module.__name__} has moved to {_PACKAGE}{today}", DeprecationWarning, stacklevel=2)
+        new_path = MOVED.get(module.__name__.removeprefix(_PACKAGE_PREFIX))
+        if new_path is not None:
+            warnings.warn(
+                f"{module.__name__} has moved to {_PACKAGE_PREFIX}{new_path}", DeprecationWarning, stacklevel=2
+            )
 
     def get_code(self, fullname: str) -> CodeType:
         """Support `python -m <old path>` by running the current module."""
-        today = _PACKAGE + MOVED[fullname.removeprefix(_PACKAGE)]
-        return compile(f"import runpy; runpy.run_module({today!r}, None, '__main__', True)", fullname, "exec")
+        new_path = _PACKAGE_PREFIX + MOVED[fullname.removeprefix(_PACKAGE_PREFIX)]
+        return compile(f"import runpy; runpy.run_module({new_path!r}, None, '__main__', True)", fullname, "exec")
 
 
 class _RenamesFinder:
@@ -463,7 +469,7 @@ class _RenamesFinder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not fullname.startswith(_PACKAGE) or fullname.removeprefix(_PACKAGE) not in RENAMED_IN_PLACE:
+        if not fullname.startswith(_PACKAGE_PREFIX) or fullname.removeprefix(_PACKAGE_PREFIX) not in RENAMED_IN_PLACE:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None:
@@ -484,20 +490,20 @@ class _RenamesLoader:
         assert module.__spec__ is not None
         module.__loader__ = module.__spec__.loader = self._loader  # some tools look at the class of a loader
         self._loader.exec_module(module)
-        vars(module)["__getattr__"] = partial(_renamed_value, module)
+        vars(module)["__getattr__"] = partial(_get_renamed_attribute, module)
 
 
-def _renamed_value(module: ModuleType, name: str) -> object:
-    renamed = RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)]
+def _get_renamed_attribute(module: ModuleType, name: str) -> object:
+    renamed = RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE_PREFIX)]
     if name == "__all__":  # for `import *`
-        return [*(each for each in vars(module) if not each.startswith("_")), *renamed]
+        return [*(attribute for attribute in vars(module) if not attribute.startswith("_")), *renamed]
     if name not in renamed:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)
     return getattr(module, renamed[name])
 
 
-def keep_earlier_names() -> None:
+def install_legacy_import_hooks() -> None:
     """Register both finders. Called when `epochfence` is imported."""
     sys.meta_path.insert(0, _RenamesFinder())
-    sys.meta_path.append(_Finder())
+    sys.meta_path.append(_MovedModuleFinder())

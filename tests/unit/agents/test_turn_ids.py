@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from epochfence.agents.history import turns
 from epochfence.agents.history.rules import contains_return_value
 from epochfence.agents.loop import ToolLoop
-from epochfence.compat.agents.attachments import digest_of_attachments
+from epochfence.compat.agents.attachments import hash_attachments
 from epochfence.errors import UsageError
 from tests.support.frameworks import chat_buttons, require
 from tests.support.frameworks.conversation import Seats, books
@@ -222,7 +222,7 @@ async def test_a_second_photo_is_no_retry_of_the_first(shop, framework):
 
 def test_an_attachment_is_the_same_under_a_new_signature():
     def digest(query, **more):
-        return digest_of_attachments([{"type": "image", "url": f"https://example.com/photo?{query}", **more}])
+        return hash_attachments([{"type": "image", "url": f"https://example.com/photo?{query}", **more}])
 
     assert digest("X-Amz-Date=1&X-Amz-Signature=a") == digest("sig=b", cache_control={"type": "ephemeral"})
     assert digest("id=1") != digest("id=2")

@@ -37,20 +37,20 @@ class Chat:
 
     def after(self, text, fate):
         shown = [said for asked, reply in VIEWS[self.view](self.stored) for said in ((USER, asked), (MODEL, reply))]
-        turn = turn_of([*shown, (USER, text)]).texts().salted("chat")
-        receipt = turns.receipt_for(turn, self.receipts)
+        turn = turn_of([*shown, (USER, text)]).texts().with_salt("chat")
+        receipt = turns.find_matching_receipt(turn, self.receipts)
         start = receipt.bookmark if receipt else 0
-        last = turns.last_ended(turn, self.receipts)
+        last = turns.find_last_finished(turn, self.receipts)
         ended = last.end if last else 0
         present = [
             at
             for at, entry in enumerate(self.calls[start:], start)
-            if not turns.is_of_earlier_turn(entry, turn, has_turn_ended=at < ended, has_older_bookmark=False)
+            if not turns.is_from_earlier_turn(entry, turn, has_turn_ended=at < ended, has_older_bookmark=False)
         ]
         self._judge(text, start, present)
 
         chat = replace(self, trace=(*self.trace, (text, fate)))
-        if self.calls[start:] and (revoked := turns.revocation(turn, self.receipts, start)):
+        if self.calls[start:] and (revoked := turns.build_revocation(turn, self.receipts, start)):
             chat = replace(chat, receipts=(revoked, *chat.receipts))
         if fate == "before the call":
             return chat
@@ -59,7 +59,7 @@ class Chat:
         if fate == "before the receipt":
             return chat
         reply = "done" if self.has_equal_replies else f"done {len(self.trace)}"
-        receipt = turn_of([*shown, (USER, text), (MODEL, reply)]).texts().salted("chat").receipt(len(chat.calls))
+        receipt = turn_of([*shown, (USER, text), (MODEL, reply)]).texts().with_salt("chat").to_receipt(len(chat.calls))
         chat = replace(chat, receipts=(replace(receipt, end=len(chat.calls)), *chat.receipts))
         if fate == "before the store":
             return chat
@@ -100,7 +100,7 @@ def test_no_call_is_hidden_no_request_is_dropped_and_an_evident_retry_repeats_no
 
 @pytest.mark.parametrize(("answer", "fault"), [(True, "is dropped"), (False, "repeats its call")])
 def test_the_exploration_notices_a_wrong_rule(monkeypatch, answer, fault):
-    monkeypatch.setattr(turns, "_is_shown_instead", lambda *_: answer)
+    monkeypatch.setattr(turns, "_matches_only_earlier", lambda *_: answer)
     with pytest.raises(AssertionError, match=fault):
         explore(Chat("window of 1", has_equal_replies=True), tries=5, crashes=2)
 
@@ -109,8 +109,8 @@ def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them(
     read, opened = [], []
     content = ContentReader(lambda text: read.append(text) or text, lambda text: opened.append(text) or [text])
     messages = [Message(kind, f"{kind.name} {number}") for number in range(50) for kind in (USER, MODEL)]
-    turn = turns.text_turn_of(messages, content)
-    turn.without_older().salted("chat").receipt(None)
+    turn = turns.build_text_turn(messages, content)
+    turn.trim_to_base().with_salt("chat").to_receipt(None)
     assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
     assert sorted(opened) == ["USER 48", "USER 49"]
-    assert list(turn.answered) == [turns.text_turn_of(messages[:end], content).request for end in range(2, 100, 2)]
+    assert list(turn.answered) == [turns.build_text_turn(messages[:end], content).request for end in range(2, 100, 2)]

@@ -7,13 +7,13 @@ import pytest
 
 from epochfence.calls.call_log import CallLog
 from epochfence.clients import CallConflictError, Compensator, MemoryJournal, Planner
-from epochfence.compat.calls.older_replicas import _NEWS_MS
-from epochfence.compat.calls.undo_barrier import has_barred_older_replicas
+from epochfence.compat.calls.older_replicas import _REPORT_WINDOW_MS
+from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.protocol.conventions.ledgers import CallRef
 from tests.support.logs.post_office import HANGS, PostOffice, answer_lost
 from tests.support.logs.shop import scene
 
-DAY_S = _NEWS_MS / 1000
+DAY_S = _REPORT_WINDOW_MS / 1000
 WRONG_ANSWER = "which was taken back"
 WRONG_UNDO = "an older replica has undone"
 
@@ -34,7 +34,7 @@ async def die_in_the_first_try(shop, office):
 
 async def is_barred(shop, call):
     async with shop.cluster.connect() as connection:
-        return await has_barred_older_replicas(CallLog(connection, "test", 10_000), call)
+        return await has_undo_barrier(CallLog(connection, "test", 10_000), call)
 
 
 async def undo_at_once(shop, call):

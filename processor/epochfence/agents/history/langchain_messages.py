@@ -32,7 +32,7 @@ from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.compat.agents.text_turns import text_turn_of
+from epochfence.compat.agents.text_turns import build_text_turn
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.lazy_list import LazyList
@@ -552,7 +552,7 @@ def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | No
     if turn is None:
         return None
     return replace(
-        turn, texts=cache(lambda: text_turn_of([*_iter_exchanges_reversed(messages)][::-1], _CONTENT_READER))
+        turn, texts=cache(lambda: build_text_turn([*_iter_exchanges_reversed(messages)][::-1], _CONTENT_READER))
     )
 
 

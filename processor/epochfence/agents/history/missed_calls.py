@@ -241,7 +241,7 @@ class MissedCallsReader:
         # Mid-turn, only cancelled calls can be overridden: all other results just came from the fence.
         site_ids = None if turn.is_unanswered else stopped
         if get_results and (requests := select_requests_to_check(entries, self.agent, get_results, site_ids)):
-            requests = await turn_log.receipts.of_unended_turns(requests, head)
+            requests = await turn_log.receipts.filter_unfinished(requests, head)
             overridden = await fetch_overridden_ids(self.runtime.log, requests, get_results)
         denied: set[str] = set()
         if get_results and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
@@ -264,14 +264,14 @@ class MissedCallsReader:
         ]
         if not all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
             await turn_log.receipts.revoke_lost_turn(start)
-            finished_count = await turn_log.receipts.entries_of_ended_turns(head)
+            finished_count = await turn_log.receipts.count_finished_entries(head)
             # A summary or an edited reply may still mention calls from finished turns.
             if bookmark is None:
                 _report_undos(unseen, lambda logged: logged.number <= finished_count)
             for logged in filterfalse(turn_log.can_compare_ids, to_report):
                 is_shown_in_turn = logged.call.call_id in denied and not turn.is_unanswered
                 has_older_bookmark = bookmark is not None and logged in unseen.lost
-                if not is_shown_in_turn and turn_log.receipts.is_earlier(
+                if not is_shown_in_turn and turn_log.receipts.is_from_earlier_turn(
                     logged, finished_count, has_older_bookmark=has_older_bookmark
                 ):
                     earlier.append(logged)

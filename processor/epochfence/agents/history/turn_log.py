@@ -92,12 +92,12 @@ class TurnLog:
         if self._bookmark is not None or (has_open_calls and not self._turn.is_declared):
             return await self.begin(), self._bookmark
         if not self._turn.is_declared:
-            head, start = await asyncio.gather(self.begin(), self.receipts.bookmark())
+            head, start = await asyncio.gather(self.begin(), self.receipts.find_bookmark())
             return head, start
         head = await self.begin()
         if head is None or head.count == 1:
             return head, None
-        return head, await self._find_stored_turn_bookmark(head) or await self.receipts.bookmark()
+        return head, await self._find_stored_turn_bookmark(head) or await self.receipts.find_bookmark()
 
     async def _find_stored_turn_bookmark(self, head: LedgerHead) -> str | None:
         """Follow the `after` links back to a finished turn and return its bookmark, if any (rule 2)."""

@@ -18,7 +18,7 @@ from typing import Any, Self
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, hash_turn_id, validate_turn_id
-from epochfence.compat.agents.text_turns import TextTurn, text_turn_of
+from epochfence.compat.agents.text_turns import TextTurn, build_text_turn
 from epochfence.errors import UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import TurnMark
@@ -133,7 +133,7 @@ class Turn:
         if self.is_declared:
             fields[DECLARED] = True
         elif text_turn := self.texts():
-            fields |= text_turn.without_older().salted(conversation).to_fields()
+            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()
         return fields
 
 
@@ -159,7 +159,7 @@ def find_current_turn(
     later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
-            get_text_turn = cache(partial(text_turn_of, messages, content))
+            get_text_turn = cache(partial(build_text_turn, messages, content))
             return Turn(ids, MessageKind.MODEL not in later_kinds, get_text_turn, MessageKind.RESTORED in later_kinds)
         later_kinds.add(message.kind)
     return Turn(ids) if ids is not None and ids.is_declared else None

@@ -28,7 +28,7 @@ from epochfence.calls import Identity, Key
 from epochfence.calls.identity import StepIdentity
 from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.clients import call_ids
-from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, legacy_key_texts
+from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.errors import UsageError
 
 
@@ -187,7 +187,7 @@ def _derive_key_ids(
                 raw_values = CallbackArguments({**arguments.values, **(call.arguments or {})}, arguments.instance)
                 texts.append(format_key(key_function(raw_values), name, secrets))
         ids += [call_ids.for_business_key(name, variant) for variant in texts]
-        legacy_texts = legacy_key_texts(arguments, keys, name, text)
+        legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
     return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
 

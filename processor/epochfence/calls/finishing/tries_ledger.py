@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, TypedLedger
 from epochfence.calls.finishing import rules
-from epochfence.compat.calls.undo_barrier import bar_older_replicas
+from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.tries import FIRST_LEASE, Ending, Tries, tries
 
@@ -64,7 +64,7 @@ class AttemptLedger:
     async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Tries) -> bool:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = updated
-        if self.finishes and not snapshot.entry_count and not await bar_older_replicas(self._call_log, self._call_ref):
+        if self.finishes and not snapshot.entry_count and not await set_undo_barrier(self._call_log, self._call_ref):
             # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
             stored = replace(snapshot.attempts, ending=Ending.TAKEN_BACK)
         keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._call_log.open_call_keep_ms

@@ -8,21 +8,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
-_OF_ONE_REQUEST = frozenset({"cache_control", "detail"})
+_PER_REQUEST_FIELDS = frozenset({"cache_control", "detail"})
 _SIGNED_URL = re.compile(r"(https?://[^?]*)\?(?:.*[&-])?(?:signature|sig|token)=", re.IGNORECASE)
 _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
 """LangChain gives each new content block such an id."""
 
 
-def digest_of_attachments(parts: Sequence[Any]) -> str:
+def hash_attachments(parts: Sequence[Any]) -> str:
     """Return a digest of content blocks (dicts or SDK objects), or "" if there are none."""
     if not parts:
         return ""
-    digests = sorted(sha256(value).digest() for value in _values_in(parts))
+    digests = sorted(sha256(value).digest() for value in _iter_stable_values(parts))
     return sha256(b"".join(digests)).hexdigest()
 
 
-def _values_in(part: Any) -> Iterator[bytes]:
+def _iter_stable_values(part: Any) -> Iterator[bytes]:
     if isinstance(part, bytes):
         yield part
     elif isinstance(part, str):
@@ -31,9 +31,9 @@ def _values_in(part: Any) -> Iterator[bytes]:
             yield (signed[1] if signed else part).encode(errors="replace")
     elif isinstance(part, Sequence):
         for item in part:
-            yield from _values_in(item)
+            yield from _iter_stable_values(item)
     else:
         fields = part if isinstance(part, Mapping) else getattr(part, "__dict__", {})
         for name, value in fields.items():
-            if name not in _OF_ONE_REQUEST and not str(name).startswith("_"):
-                yield from _values_in(value)
+            if name not in _PER_REQUEST_FIELDS and not str(name).startswith("_"):
+                yield from _iter_stable_values(value)

@@ -17,19 +17,19 @@ def is_older_than_0_4_0(call: ToolCall) -> bool:
     return not StoredArguments.parse(call.arguments).includes_defaults
 
 
-def legacy_key_texts(given: CallArguments, keys: list[Any], tool_name: str, present_text: str) -> list[str]:
+def list_legacy_key_texts(arguments: CallArguments, keys: list[Any], tool_name: str, current_text: str) -> list[str]:
     """Return the key's legacy texts. `keys[0]` is the current key; the rest come from legacy argument layouts."""
-    hidden = given.hidden_texts
+    secrets = arguments.hidden_texts
     texts = []
-    if given.tool.parameters.kwargs_name is not None:
-        texts += [format_key(key, tool_name, hidden) for key in keys[1:]]
-    if not present_text.startswith(SECRET_PREFIX):  # 0.2.0 took `str` of a key
-        texts += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
+    if arguments.tool.parameters.kwargs_name is not None:
+        texts += [format_key(key, tool_name, secrets) for key in keys[1:]]
+    if not current_text.startswith(SECRET_PREFIX):  # 0.2.0 took `str` of a key
+        texts += [text for text in map(str, keys) if text and not any(secret in text for secret in secrets)]
     return texts
 
 
-def is_equal_in_0_2_0(given: CallArguments, theirs: StoredArguments, call: ToolCall) -> bool:
+def is_equal_in_0_2_0(arguments: CallArguments, logged: StoredArguments, call: ToolCall) -> bool:
     """Return whether 0.2.0 stored this call with the same arguments. It logged them raw, and set no labels."""
-    if theirs.includes_defaults or theirs.digests or CONVERSATION in call.labels:
+    if logged.includes_defaults or logged.digests or CONVERSATION in call.labels:
         return False
-    return theirs.explicit in (to_json_value(given.passed), to_json_value(given.model_arguments))
+    return logged.explicit in (to_json_value(arguments.passed), to_json_value(arguments.model_arguments))

@@ -21,22 +21,22 @@ from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import Message, MessageKind, list_restored_ids
-from epochfence.compat.agents.text_turns import Exchange, TextTurn, differ
+from epochfence.compat.agents.text_turns import Exchange, TextTurn, digests_conflict
 from epochfence.protocol.conventions.ledgers import Receipt
 
-CallName = tuple[str, str]
+ToolCallKey = tuple[str, str]
 """(tool_call_id, tool name). Not unique, because models reuse ids."""
 
-_SPOKEN = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
+_DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
 
 
 class LoggedCall(NamedTuple):
     """A ledger entry for a fenced call. One model tool call (`model_call_id`) can make several."""
 
-    number: int
+    position: int
     call_id: str
-    model_call: str
-    name: CallName
+    model_call_id: str
+    tool_call_key: ToolCallKey
     turn_key: str | None
 
 
@@ -47,37 +47,37 @@ class LoggedConversation:
     calls: Sequence[LoggedCall]
     receipts: Sequence[tuple[int, Receipt]]
     """(position at which the turn ended, its receipt)."""
-    standing: Sequence[int]
+    effect_positions: Sequence[int]
     """Positions of the model's calls whose effects may still exist."""
     has_declared_turns: bool = False
     """Whether the application supplied turn ids. Such turns leave no text digests to match."""
 
 
 @dataclass(frozen=True)
-class KeptHistory:
+class RetainedHistory:
     """The messages that the application keeps after the rewind."""
 
     turn: TextTurn | None
     """Digests of the last turn, already salted for comparison with the log."""
-    answered: Counter[CallName]
+    result_counts: Counter[ToolCallKey]
     messages: Sequence[Message[Any]]
     """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
     has_all_calls: bool = False
     """Whether the framework stored every message itself, so that no call was trimmed away."""
-    bookmarked: int | None = None
+    bookmark_position: int | None = None
 
     @property
-    def spoken(self) -> list[Message[Any]]:
+    def dialogue(self) -> list[Message[Any]]:
         """The messages other than instructions and notices."""
-        return [message for message in self.messages if message.kind in _SPOKEN]
+        return [message for message in self.messages if message.kind in _DIALOGUE_KINDS]
 
     @property
-    def ends_within_turn(self) -> bool:
+    def ends_mid_turn(self) -> bool:
         """Whether the last message is a tool call or result. The turn's remaining calls are then undone."""
-        if spoken := self.spoken:
-            return bool(spoken[-1].calls) or spoken[-1].kind is MessageKind.ANSWER
+        if dialogue := self.dialogue:
+            return bool(dialogue[-1].calls) or dialogue[-1].kind is MessageKind.ANSWER
         turn = self.turn
-        return bool(self.answered) and turn is not None and not turn.is_unanswered and not turn.request.reply
+        return bool(self.result_counts) and turn is not None and not turn.is_unanswered and not turn.request.reply
 
 
 @dataclass(eq=False)
@@ -89,90 +89,104 @@ class _LoggedTurn:
     key: str | None = None
     calls: Sequence[LoggedCall] = ()
     receipt: Receipt | None = None
-    following: "_LoggedTurn | None" = field(default=None, repr=False)
+    next_turn: "_LoggedTurn | None" = field(default=None, repr=False)
 
     @property
     def reply(self) -> str:
         return self.receipt.reply if self.receipt else ""
 
-    def has_text_of(self, exchange: Exchange) -> bool:
+    def has_same_user_text(self, exchange: Exchange) -> bool:
         return self.receipt is not None and self.receipt.text == exchange.text
 
 
-def end_of(history: KeptHistory, log: LoggedConversation) -> int | None:
+def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int | None:
     """Return the position of the last ledger entry that the history covers, or None if it is unknown."""
-    bookmarked = history.bookmarked or 0
-    unseen = [call for call in log.calls if call.number > bookmarked]
-    at_least = _last_shown(unseen, history.answered | _made_in(history.spoken), bookmarked)
-    if at_least >= max(log.standing, default=0) or _needs_no_search(history):
-        return at_least
+    bookmark_position = history.bookmark_position or 0
+    unseen = [call for call in log.calls if call.position > bookmark_position]
+    lower_bound = _find_last_matched_position(
+        unseen, history.result_counts | _count_completed_calls(history.dialogue), bookmark_position
+    )
+    if lower_bound >= max(log.effect_positions, default=0) or _is_lower_bound_exact(history):
+        return lower_bound
     if log.has_declared_turns:
-        return at_least if history.has_all_calls else None
-    ends = [max(end, at_least) for end in _possible_ends(history, log, at_least)]
+        return lower_bound if history.has_all_calls else None
+    ends = [max(end, lower_bound) for end in _find_candidate_ends(history, log, lower_bound)]
     # Several candidates are acceptable as long as they all retain the same effects.
-    kept_counts = {bisect_right(log.standing, end) for end in ends}
-    return max(ends) if len(kept_counts) == 1 else None
+    retained_effect_counts = {bisect_right(log.effect_positions, end) for end in ends}
+    return max(ends) if len(retained_effect_counts) == 1 else None
 
 
-def _needs_no_search(history: KeptHistory) -> bool:
+def _is_lower_bound_exact(history: RetainedHistory) -> bool:
     """Return True if the last reply has the bookmark, or if there are no messages or digests to search by."""
-    if history.bookmarked is None:
+    if history.bookmark_position is None:
         return history.turn is None and not history.messages
-    later = [message.kind for message in history.messages[1:]]
-    return MessageKind.MODEL not in later and later.count(MessageKind.USER) <= 1
+    later_kinds = [message.kind for message in history.messages[1:]]
+    return MessageKind.MODEL not in later_kinds and later_kinds.count(MessageKind.USER) <= 1
 
 
-def _possible_ends(history: KeptHistory, log: LoggedConversation, at_least: int) -> list[int]:
-    turns = [turn for turn in _turns_of(log) if turn.end >= at_least]
+def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
+    turns = [turn for turn in _reconstruct_turns(log) if turn.end >= lower_bound]
     # Only instructions remain. They may hold a summary, so any turn that started without a base could be next.
-    if history.turn is None and not history.spoken:
+    if history.turn is None and not history.dialogue:
         without_base = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
         return without_base if log.receipts else [0]
 
-    messages = _last_exchange(history.spoken)
-    shown = history.turn.last_shown if history.turn else Exchange("", "")
-    asked = _asked_in(messages)
-    with_calls = [turn for turn in turns if any(call.name in asked for call in turn.calls)]
-    fitting = _fitting_reply(with_calls or turns, shown)
-    found = fitting if with_calls and len(fitting) == 1 else _found_by_texts(history, fitting, turns)
-    if not found:
-        is_confirmed = history.has_all_calls or _ends_with_chat(history, log, fitting, at_least)
-        return [at_least] if is_confirmed and not with_calls else []
+    messages = _slice_last_exchange(history.dialogue)
+    exchange = history.turn.last_retained if history.turn else Exchange("", "")
+    requested = _count_requested_calls(messages)
+    call_matches = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
+    candidates = _filter_by_reply(call_matches or turns, exchange)
+    matches = candidates if call_matches and len(candidates) == 1 else _match_by_text(history, candidates, turns)
+    if not matches:
+        is_confirmed = history.has_all_calls or _has_no_later_calls(history, log, candidates, lower_bound)
+        return [lower_bound] if is_confirmed and not call_matches else []
 
-    if history.ends_within_turn:
-        return [_last_shown(turn.calls, _made_in(messages), turn.start) for turn in found]
-    ends = [turn.end for turn in found]
+    if history.ends_mid_turn:
+        return [
+            _find_last_matched_position(turn.calls, _count_completed_calls(messages), turn.start) for turn in matches
+        ]
+    ends = [turn.end for turn in matches]
     # If the reply differs, the turn's other calls may belong to another attempt, so offer both positions.
-    if with_calls:
-        ends += [_last_shown(turn.calls, asked, turn.start) for turn in found if turn.reply != shown.reply]
+    if call_matches:
+        ends += [
+            _find_last_matched_position(turn.calls, requested, turn.start)
+            for turn in matches
+            if turn.reply != exchange.reply
+        ]
     return ends
 
 
 # ---- matching by text ------------------------------------------------------------------------------------------------
 
 
-def _fitting_reply(turns: list[_LoggedTurn], shown: Exchange) -> list[_LoggedTurn]:
+def _filter_by_reply(turns: list[_LoggedTurn], exchange: Exchange) -> list[_LoggedTurn]:
     """If some turn's reply matches exactly, exclude the turns that have a different one."""
-    if not shown.reply or all(turn.reply != shown.reply for turn in turns):
+    if not exchange.reply or all(turn.reply != exchange.reply for turn in turns):
         return turns
-    return [turn for turn in turns if turn.reply == shown.reply or (not turn.reply and turn.key == shown.key)]
+    return [turn for turn in turns if turn.reply == exchange.reply or (not turn.reply and turn.key == exchange.key)]
 
 
-def _found_by_texts(history: KeptHistory, fitting: list[_LoggedTurn], turns: list[_LoggedTurn]) -> list[_LoggedTurn]:
+def _match_by_text(
+    history: RetainedHistory, candidates: list[_LoggedTurn], turns: list[_LoggedTurn]
+) -> list[_LoggedTurn]:
     """Return the turns that match the history's key, plus later turns that a sliding window makes look the same."""
     if history.turn is None:
         return []
-    shown = history.turn.last_shown
-    fitting = [turn for turn in fitting if not (turn.receipt and differ(turn.receipt.attachments, shown.attachments))]
-    found = [turn for turn in fitting if turn.key == shown.key or _began_on(turn.following, history.turn)]
-    if not found or _is_one_chain(turns[turns.index(found[-1]) :]):
-        return found
-    first = found[0]
-    later = [turn for turn in fitting if turn.end > first.end]
-    return found + [turn for turn in later if turn.has_text_of(shown) or _have_one_base(turn, first)]
+    exchange = history.turn.last_retained
+    candidates = [
+        turn
+        for turn in candidates
+        if not (turn.receipt and digests_conflict(turn.receipt.attachments, exchange.attachments))
+    ]
+    matches = [turn for turn in candidates if turn.key == exchange.key or _started_from(turn.next_turn, history.turn)]
+    if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
+        return matches
+    first = matches[0]
+    later = [turn for turn in candidates if turn.end > first.end]
+    return matches + [turn for turn in later if turn.has_same_user_text(exchange) or _have_same_base(turn, first)]
 
 
-def _began_on(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
+def _started_from(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
     """Return whether the logged turn was started with this history as its input."""
     if logged is None:
         return False
@@ -183,95 +197,99 @@ def _began_on(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
     return bool(base.key) and receipt is not None and (receipt.base, receipt.base_reply) == (base.key, base.reply)
 
 
-def _is_one_chain(turns: Sequence[_LoggedTurn]) -> bool:
+def _is_unbroken_chain(turns: Sequence[_LoggedTurn]) -> bool:
     """Return whether each turn started from the previous turn's full history, which rules out a sliding window."""
     return all(later.receipt and later.receipt.base == earlier.key for earlier, later in pairwise(turns))
 
 
-def _have_one_base(one: _LoggedTurn, other: _LoggedTurn) -> bool:
+def _have_same_base(first: _LoggedTurn, second: _LoggedTurn) -> bool:
     """Return whether two turns could be attempts of one request that differ only in retrieved context."""
-    return one.receipt is not None and other.receipt is not None and one.receipt.base == other.receipt.base
+    return first.receipt is not None and second.receipt is not None and first.receipt.base == second.receipt.base
 
 
-def _ends_with_chat(history: KeptHistory, log: LoggedConversation, fitting: list[_LoggedTurn], at_least: int) -> bool:
+def _has_no_later_calls(
+    history: RetainedHistory, log: LoggedConversation, candidates: list[_LoggedTurn], lower_bound: int
+) -> bool:
     """Return whether the log confirms that the history's turns after `lower_bound` made no calls."""
     turn = history.turn
-    if not at_least or turn is None:
+    if not lower_bound or turn is None:
         return False
     # A call from one of those turns would carry the turn's key, and the caller found no such match.
     if not log.receipts:
         keys = {None, turn.request.key, *(exchange.key for exchange in turn.answered)}
-        is_reused = any(call.name in history.answered for call in log.calls if call.number > at_least)
-        return not is_reused and all(call.turn_key in keys for call in log.calls if call.number <= at_least)
-    shown = turn.last_shown
-    same_reply = [logged for logged in fitting if logged.reply and logged.reply == shown.reply]
-    similar = [logged for logged in same_reply if logged.has_text_of(shown)] or same_reply
-    next_standing = log.standing[bisect_right(log.standing, at_least)]
-    return bool(similar) and all(not logged.calls and logged.end < next_standing for logged in similar)
+        is_reused = any(
+            call.tool_call_key in history.result_counts for call in log.calls if call.position > lower_bound
+        )
+        return not is_reused and all(call.turn_key in keys for call in log.calls if call.position <= lower_bound)
+    last_exchange = turn.last_retained
+    same_reply = [logged for logged in candidates if logged.reply and logged.reply == last_exchange.reply]
+    similar = [logged for logged in same_reply if logged.has_same_user_text(last_exchange)] or same_reply
+    next_effect = log.effect_positions[bisect_right(log.effect_positions, lower_bound)]
+    return bool(similar) and all(not logged.calls and logged.end < next_effect for logged in similar)
 
 
 # ---- matching by tool call -------------------------------------------------------------------------------------------
 
 
-def _last_shown(calls: Iterable[LoggedCall], names: Counter[CallName], default: int) -> int:
+def _find_last_matched_position(calls: Iterable[LoggedCall], call_counts: Counter[ToolCallKey], default: int) -> int:
     """Return the position of the last matching call. A reused id matches its oldest call, so this is a lower bound."""
-    left = names.copy()
-    shown = set()
-    last = default
+    remaining = call_counts.copy()
+    matched_ids = set()
+    position = default
     for call in calls:
-        restored = [(new_id, call.name[1]) for new_id in list_restored_ids(call.call_id)]
-        name = next((name for name in (*restored, call.name) if left[name]), None)
-        if name is not None and call.model_call not in shown:
-            left[name] -= 1
-            shown.add(call.model_call)
-        if call.model_call in shown:
-            last = call.number
-    return last
+        restored_keys = [(restored_id, call.tool_call_key[1]) for restored_id in list_restored_ids(call.call_id)]
+        key = next((key for key in (*restored_keys, call.tool_call_key) if remaining[key]), None)
+        if key is not None and call.model_call_id not in matched_ids:
+            remaining[key] -= 1
+            matched_ids.add(call.model_call_id)
+        if call.model_call_id in matched_ids:
+            position = call.position
+    return position
 
 
-def _asked_in(messages: Iterable[Message[Any]]) -> Counter[CallName]:
+def _count_requested_calls(messages: Iterable[Message[Any]]) -> Counter[ToolCallKey]:
     replies = (message for message in messages if message.kind is MessageKind.MODEL)
     return Counter((call.tool_call_id, call.name) for reply in replies for call in reply.calls)
 
 
-def _made_in(spoken: Sequence[Message[Any]]) -> Counter[CallName]:
+def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCallKey]:
     """Count the calls followed by a result or a later message. Calls still pending at the end are excluded."""
-    made: Counter[CallName] = Counter()
-    waiting: Counter[CallName] = Counter()
-    for message in spoken:
+    completed: Counter[ToolCallKey] = Counter()
+    pending: Counter[ToolCallKey] = Counter()
+    for message in dialogue:
         if message.calls:
-            waiting.update(_asked_in([message]))
+            pending.update(_count_requested_calls([message]))
             continue
-        for name in list(waiting):
-            if message.answers in (None, name[0]):
-                made[name] += waiting.pop(name)
-    return made
+        for key in list(pending):
+            if message.answers in (None, key[0]):
+                completed[key] += pending.pop(key)
+    return completed
 
 
-def _last_exchange(spoken: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
+def _slice_last_exchange(dialogue: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
     """Return the messages from the last user message on, not counting a trailing unanswered one as the start."""
-    users = [at for at, message in enumerate(spoken[:-1]) if message.kind is MessageKind.USER]
-    return spoken[max(users, default=0) :]
+    user_indexes = [index for index, message in enumerate(dialogue[:-1]) if message.kind is MessageKind.USER]
+    return dialogue[max(user_indexes, default=0) :]
 
 
-def _turns_of(log: LoggedConversation) -> list[_LoggedTurn]:
+def _reconstruct_turns(log: LoggedConversation) -> list[_LoggedTurn]:
     """Group calls and receipts into turns. The first turn is an empty sentinel for the conversation's start."""
-    receipts = sorted(log.receipts, key=lambda ended: ended[0])
+    receipts = sorted(log.receipts, key=lambda pair: pair[0])
     ends = [end for end, _ in receipts]
-    calls_before: list[list[LoggedCall]] = [[] for _ in range(len(ends) + 1)]
+    calls_per_receipt: list[list[LoggedCall]] = [[] for _ in range(len(ends) + 1)]
     for call in log.calls:
-        calls_before[bisect_left(ends, call.number)].append(call)
+        calls_per_receipt[bisect_left(ends, call.position)].append(call)
 
     turns = [_LoggedTurn(0, 0)]
-    for calls, (end, receipt) in zip(calls_before, [*receipts, (0, None)], strict=True):
-        for key, group in groupby(calls, key=lambda call: call.turn_key or call.model_call):
-            own = list(group)
-            turns.append(_LoggedTurn(turns[-1].end, own[-1].number, key, own))
+    for calls, (end, receipt) in zip(calls_per_receipt, [*receipts, (0, None)], strict=True):
+        for key, group in groupby(calls, key=lambda call: call.turn_key or call.model_call_id):
+            turn_calls = list(group)
+            turns.append(_LoggedTurn(turns[-1].end, turn_calls[-1].position, key, turn_calls))
         if receipt is None:
             break
         # If the last group of calls has the receipt's key, merge the two into one finished turn.
-        own = list(turns.pop().calls) if calls and turns[-1].key == receipt.turn else []
-        turns.append(_LoggedTurn(turns[-1].end, end, receipt.turn, own, receipt))
+        turn_calls = list(turns.pop().calls) if calls and turns[-1].key == receipt.turn else []
+        turns.append(_LoggedTurn(turns[-1].end, end, receipt.turn, turn_calls, receipt))
     for earlier, later in pairwise(turns):
-        earlier.following = later
+        earlier.next_turn = later
     return turns

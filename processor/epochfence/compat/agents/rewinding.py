@@ -11,12 +11,12 @@ from epochfence.agents.history.missed_calls import MissedCallsReader
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversations import count_seen_entries
-from epochfence.compat.agents.placement import KeptHistory, LoggedCall, LoggedConversation, end_of
+from epochfence.compat.agents.placement import LoggedCall, LoggedConversation, RetainedHistory, find_history_end
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallTold, ConversationEntry, TurnMark
 
-_UNPLACED = (
+_UNKNOWN_END_MESSAGE = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
     "their tool calls, or pass no messages to undo every call. Or name the last call to keep: "
     "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`. If turns "
@@ -24,49 +24,49 @@ _UNPLACED = (
 )
 
 
-async def bookmark_at_end(
-    reader: MissedCallsReader, conversation: str, bookmark: str | None, history: KeptHistory
+async def fetch_end_bookmark(
+    reader: MissedCallsReader, conversation: str, bookmark: str | None, history: RetainedHistory
 ) -> str | None:
     """Return a bookmark (ledger cursor) for the end of the history, or None if the ledger is empty.
 
     Raises UsageError if the end cannot be determined.
     """
-    log = reader.runtime.log
-    ledger = log.ledger(ledgers.conversation(conversation))
+    call_log = reader.runtime.log
+    ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a rewind")
     if head.incarnation is None:
         return None
-    of_receipts = log.ledger(ledgers.receipts(reader.agent, conversation))
-    receipts = [numbered.entry for numbered in await of_receipts.read_records(await of_receipts.fetch_head())]
-    listed = await reader.runtime.calls_of(conversation)
+    receipt_ledger = call_log.ledger(ledgers.receipts(reader.agent, conversation))
+    receipts = [record.entry for record in await receipt_ledger.read_records(await receipt_ledger.fetch_head())]
+    calls = await reader.runtime.calls_of(conversation)
     entries = await ledger.read_records(head)
     logged = LoggedConversation(
-        calls=_calls_of_models(entries, reader.agent),
+        calls=_collect_model_calls(entries, reader.agent),
         receipts=[(count_seen_entries(receipt.end, head), receipt) for receipt in receipts],
-        standing=[seen.number for seen in listed if seen.may_stand and seen.entry.get("path")],
-        has_declared_turns=any(isinstance(one.entry, TurnMark) and one.entry.is_declared for one in entries),
+        effect_positions=[call.number for call in calls if call.may_stand and call.entry.get("path")],
+        has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
     if bookmark is not None:
-        history = replace(history, bookmarked=count_seen_entries(bookmark, head))
-    end = end_of(history, logged)
+        history = replace(history, bookmark_position=count_seen_entries(bookmark, head))
+    end = find_history_end(history, logged)
     if end is None:
-        raise UsageError(_UNPLACED)
+        raise UsageError(_UNKNOWN_END_MESSAGE)
     return Bookmark(end).format(head)
 
 
-def _calls_of_models(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedCall]:
+def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedCall]:
     """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
     calls: dict[tuple[str, str], LoggedCall] = {}
-    for numbered in entries:
-        entry = numbered.entry
+    for record in entries:
+        entry = record.entry
         if isinstance(entry, CallRequested | CallTold) and entry.agent == agent and entry.note and "path" in entry.note:
-            site, tool_call_id, name = entry.note["path"][0]
+            site_id, tool_call_id, name = entry.note["path"][0]
             call = LoggedCall(
-                number=numbered.number,
+                position=record.number,
                 call_id=entry.call_id,
-                model_call=site or entry.call_id,
-                name=(tool_call_id, name),
+                model_call_id=site_id or entry.call_id,
+                tool_call_key=(tool_call_id, name),
                 turn_key=entry.note.get("turn"),
             )
-            calls.setdefault((site, entry.call_id), call)
+            calls.setdefault((site_id, entry.call_id), call)
     return list(calls.values())

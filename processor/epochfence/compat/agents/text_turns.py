@@ -27,7 +27,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
-from epochfence.compat.agents.attachments import digest_of_attachments
+from epochfence.compat.agents.attachments import hash_attachments
 from epochfence.protocol.conventions.ledgers import Receipt
 
 
@@ -60,9 +60,9 @@ class TextTurn:
     """The exchange before `request`, with or without a reply."""
 
     def with_reply(self, text: str) -> "TextTurn":
-        return replace(self, request=self.request._replace(reply=_digest_if_any(text)))
+        return replace(self, request=self.request._replace(reply=_digest_or_empty(text)))
 
-    def salted(self, conversation: str) -> "TextTurn":
+    def with_salt(self, conversation: str) -> "TextTurn":
         """Return a copy with shortened digests that are specific to this conversation."""
 
         def salt(digest: str) -> str:
@@ -72,7 +72,7 @@ class TextTurn:
         previous = self.previous and Exchange(*map(salt, self.previous))
         return TextTurn(request, answered, self.is_unanswered, previous)
 
-    def without_older(self) -> "TextTurn":
+    def trim_to_base(self) -> "TextTurn":
         """Drop the exchanges before `base`, which the log does not store."""
         return replace(self, answered=self.answered[-1:])
 
@@ -82,7 +82,7 @@ class TextTurn:
         fields = {"turn": request.key, "message": request.message_id, "attachments": request.attachments}
         return {name: digest for name, digest in fields.items() if digest}
 
-    def receipt(self, bookmark: str | None) -> Receipt:
+    def to_receipt(self, bookmark: str | None) -> Receipt:
         """Build the turn's receipt. `bookmark` comes from its last model request."""
         return Receipt(
             turn=self.request.key,
@@ -101,14 +101,14 @@ class TextTurn:
         return self.answered[-1] if self.answered else Exchange("", "")
 
     @property
-    def last_shown(self) -> Exchange:
+    def last_retained(self) -> Exchange:
         """The last exchange that a rewind keeps. An unanswered request is excluded, as it is about to be rerun."""
         if self.is_unanswered:
             return self.previous or self.base
         return self.request
 
 
-class _ExchangesOnDemand(Sequence[Exchange]):
+class _LazyExchanges(Sequence[Exchange]):
     """Hashes exchanges on access. Normally only the most recent ones are read."""
 
     def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], Exchange]) -> None:
@@ -124,46 +124,57 @@ class _ExchangesOnDemand(Sequence[Exchange]):
         return self._exchange_at(self._starts[index])
 
 
-def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
+def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
     """Return the digests of the current turn, or None if there is no user message."""
     kinds = [message.kind for message in messages]
-    starts = [at for at, kind in enumerate(kinds) if kind is MessageKind.USER]
+    starts = [index for index, kind in enumerate(kinds) if kind is MessageKind.USER]
     if not starts:
         return None
     ends = dict(pairwise([*starts, len(messages)]))
-    texts = {start: _digest(content.text(messages[start].item).partition(NOTICE_HEADER)[0].strip()) for start in starts}
-    keys = {starts[0]: texts[starts[0]]}
+    text_digests = {
+        start: _digest(content.text(messages[start].item).partition(NOTICE_HEADER)[0].strip()) for start in starts
+    }
+    keys = {starts[0]: text_digests[starts[0]]}
 
     @cache
     def exchange_at(start: int) -> Exchange:
-        reply, tool_call_id = _response_in(messages[start + 1 : ends[start]])
-        said = "" if reply is None else _digest_if_any(content.text(reply.item))
+        reply, tool_call_id = _find_response(messages[start + 1 : ends[start]])
+        reply_digest = "" if reply is None else _digest_or_empty(content.text(reply.item))
         message_id = content.id(messages[start].item) or ""
-        return Exchange(keys[start], texts[start], said, _digest_if_any(tool_call_id), attached(start), message_id)
+        return Exchange(
+            keys[start],
+            text_digests[start],
+            reply_digest,
+            _digest_or_empty(tool_call_id),
+            attachments_at(start),
+            message_id,
+        )
 
-    def attached(start: int) -> str:
-        return digest_of_attachments(content.attachments(messages[start].item))
+    def attachments_at(start: int) -> str:
+        return hash_attachments(content.attachments(messages[start].item))
 
     answered = []
     previous = None
-    for before, start in pairwise(starts):
-        if MessageKind.MODEL in kinds[before:start]:
-            answered.append(before)
-        elif texts[before] == texts[start] and not differ(attached(before), attached(start)):
+    for prior_start, start in pairwise(starts):
+        if MessageKind.MODEL in kinds[prior_start:start]:
+            answered.append(prior_start)
+        elif text_digests[prior_start] == text_digests[start] and not digests_conflict(
+            attachments_at(prior_start), attachments_at(start)
+        ):
             # Resending an unanswered message does not start a new turn.
-            keys[start] = keys[before]
+            keys[start] = keys[prior_start]
             continue
-        previous = before
-        keys[start] = _digest(keys[before] + texts[start])
+        previous = prior_start
+        keys[start] = _digest(keys[prior_start] + text_digests[start])
     return TextTurn(
         exchange_at(starts[-1]),
-        _ExchangesOnDemand(answered, exchange_at),
+        _LazyExchanges(answered, exchange_at),
         is_unanswered=MessageKind.MODEL not in kinds[starts[-1] :],
         previous=None if previous is None else exchange_at(previous),
     )
 
 
-def _response_in(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | None, str | None]:
+def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | None, str | None]:
     """Return the model's last message and the tool_call_id of the last result."""
     reply = None
     tool_call_id = None
@@ -175,7 +186,7 @@ def _response_in(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | Non
     return reply, tool_call_id
 
 
-def receipt_for(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
+def find_matching_receipt(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
     """Return the receipt whose bookmark the history may use (rules 1 and 2).
 
     A sliding window changes the keys, so fall back to matching by message id and then by message text.
@@ -183,11 +194,11 @@ def receipt_for(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | No
     replies = {receipt.reply for receipt in newest_first if receipt.reply}
     is_verbatim = any(exchange.reply in replies for exchange in turn.answered)
     for exchange in reversed(turn.answered):
-        exact = [receipt for receipt in newest_first if receipt.turn == exchange.key]
+        by_key = [receipt for receipt in newest_first if receipt.turn == exchange.key]
         by_id = [receipt for receipt in newest_first if receipt.message and receipt.message == exchange.message_id]
-        similar = [receipt for receipt in newest_first if receipt.text == exchange.text]
-        for receipt in (*exact, *by_id, *similar):
-            if differ(receipt.attachments, exchange.attachments):
+        by_text = [receipt for receipt in newest_first if receipt.text == exchange.text]
+        for receipt in (*by_key, *by_id, *by_text):
+            if digests_conflict(receipt.attachments, exchange.attachments):
                 continue
             is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)
             if not is_replaced and receipt.base not in (turn.base.key, exchange.key):
@@ -195,68 +206,72 @@ def receipt_for(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | No
     return None
 
 
-def is_base_of(turn: TextTurn, newest: Receipt) -> bool:
+def directly_follows(turn: TextTurn, newest: Receipt) -> bool:
     """Return whether the turn's base matches the newest receipt, so that older receipts need not be read."""
-    return bool(newest.reply) and newest.reply == turn.base.reply and receipt_for(turn, [newest]) is newest
+    return bool(newest.reply) and newest.reply == turn.base.reply and find_matching_receipt(turn, [newest]) is newest
 
 
-def revocation(turn: TextTurn, newest_first: Sequence[Receipt], bookmark: str | None) -> Receipt | None:
+def build_revocation(turn: TextTurn, newest_first: Sequence[Receipt], bookmark: str | None) -> Receipt | None:
     """If the newest turn is being retried, return its receipt reset to the history's `bookmark` (rule 2)."""
     if newest_first and newest_first[0].turn == turn.request.key and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
 
-def last_ended(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
+def find_last_finished(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
     """Return the newest receipt that is not from a lost attempt of the current turn (rule 3)."""
-    lost = _number_of_lost_turns(turn.base, newest_first)
-    for number, receipt in enumerate(newest_first):
-        if number == lost or receipt.turn != turn.request.key:
+    lost_count = _count_lost_turns(turn.base, newest_first)
+    for index, receipt in enumerate(newest_first):
+        if index == lost_count or receipt.turn != turn.request.key:
             return receipt
     return None
 
 
-def _number_of_lost_turns(shown: Exchange, newest_first: Sequence[Receipt]) -> int:
+def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[Receipt]) -> int:
     """Count the most recent turns that are provably missing from a history ending in `last_exchange`."""
-    for number, receipt in enumerate(newest_first):
-        if number and all(_is_shown_instead(shown, receipt, later) for later in newest_first[:number]):
-            return number
-        began_here = (receipt.base, receipt.base_reply) == (shown.key, shown.reply)
+    for index, receipt in enumerate(newest_first):
+        if index and all(_matches_only_earlier(last_exchange, receipt, later) for later in newest_first[:index]):
+            return index
+        has_same_base = (receipt.base, receipt.base_reply) == (last_exchange.key, last_exchange.reply)
         # The application may have deliberately omitted a turn that has no reply text.
-        if not began_here or not receipt.reply:
+        if not has_same_base or not receipt.reply:
             break
     return 0
 
 
-def _is_shown_instead(shown: Exchange, earlier: Receipt, later: Receipt) -> bool:
+def _matches_only_earlier(last_exchange: Exchange, earlier: Receipt, later: Receipt) -> bool:
     """Return whether the exchange matches `earlier`, and at least one digest rules out `later`."""
-    parts = [
-        (shown.text, earlier.text, later.text),
-        (shown.reply, earlier.reply, later.reply),
-        (shown.tool_call, earlier.tool_call, later.tool_call),
-        (shown.attachments, earlier.attachments, later.attachments),
+    digests = [
+        (last_exchange.text, earlier.text, later.text),
+        (last_exchange.reply, earlier.reply, later.reply),
+        (last_exchange.tool_call, earlier.tool_call, later.tool_call),
+        (last_exchange.attachments, earlier.attachments, later.attachments),
     ]
-    return shown.text == earlier.text and any(own and other and own == same != other for own, same, other in parts)
+    return last_exchange.text == earlier.text and any(
+        actual and new and actual == old != new for actual, old, new in digests
+    )
 
 
-def is_of_earlier_turn(
+def is_from_earlier_turn(
     entry: Mapping[str, Any], turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
 ) -> bool:
     """Apply rule 4 to a call's ledger entry. An entry without a turn key counts as earlier."""
-    if entry.get("turn") != turn.request.key or differ(entry.get("attachments", ""), turn.request.attachments):
+    if entry.get("turn") != turn.request.key or digests_conflict(
+        entry.get("attachments", ""), turn.request.attachments
+    ):
         return True
     has_same_id = entry.get("message") == turn.request.message_id
     return has_turn_ended and not (has_older_bookmark or has_same_id)
 
 
-def differ(one: str, other: str) -> bool:
-    return bool(one and other) and one != other
+def digests_conflict(first: str, second: str) -> bool:
+    return bool(first and second) and first != second
 
 
 def _digest(text: str) -> str:
     return sha256(text.encode(errors="replace")).hexdigest()
 
 
-def _digest_if_any(text: object) -> str:
+def _digest_or_empty(text: object) -> str:
     """Return "" for blank text, or for the None that a message with only tool calls may have."""
     return _digest(text.strip()) if isinstance(text, str) and text.strip() else ""

@@ -46,141 +46,141 @@ class StartedTwiceError(UsageError):
     """Middleware between the fence and the tool called the tool's function a second time."""
 
 
-class Execution:
+class FrameworkExecution:
     """Tracks the tool's function while the framework handles one call, and derives the outcome from what it did.
 
     The function may start only once unless it is idempotent. It may not start at all if `call` is None, which means
     that no key could be derived from the arguments.
     """
 
-    def __init__(self, tool: FencedTool, call: FencedCall | None, asks: tuple[type, ...]) -> None:
+    def __init__(self, tool: FencedTool, call: FencedCall | None, interrupt_types: tuple[type, ...]) -> None:
         self.tool = tool
         self._call = call
-        self._asks = asks
+        self._interrupt_types = interrupt_types
         self._running: RunningCall | None = None
         self._in_doubt = self._is_closed = False
-        self._functions: list[futures.Future[None]] = []
+        self._invocations: list[futures.Future[None]] = []
         """One future per invocation of the function, resolved when it exits."""
-        self._starting = Lock()
+        self._start_lock = Lock()
         self.returned: Any = UNSET
         self.error: BaseException | None = None
         """The function's exception, or else the framework's."""
 
-    def body(self, execute: Callable[[], Any]) -> Callable[[RunningCall], Any]:
+    def build_body(self, execute: Callable[[], Any]) -> Callable[[RunningCall], Any]:
         """Wrap `execute` for the call runtime. The wrapper waits for a function that the framework left running."""
 
-        async def awaited(running: RunningCall) -> Any:
-            with self._by_framework(running):
+        async def async_body(running: RunningCall) -> Any:
+            with self._framework_scope(running):
                 try:
-                    said = await execute()
+                    response = await execute()
                 finally:
-                    await self._function_has_ended()
-            return self._payload(said)
+                    await self._wait_for_invocations()
+            return self._build_payload(response)
 
-        def plain(running: RunningCall) -> Any:
-            with self._by_framework(running):
+        def sync_body(running: RunningCall) -> Any:
+            with self._framework_scope(running):
                 try:
-                    said = execute()
+                    response = execute()
                 finally:
                     futures.wait(self._close())
-            return self._payload(said)
+            return self._build_payload(response)
 
         if inspect.iscoroutinefunction(execute):
-            return awaited
-        return plain
+            return async_body
+        return sync_body
 
     @contextmanager
-    def _by_framework(self, running: RunningCall | None) -> Iterator[None]:
+    def _framework_scope(self, running: RunningCall | None) -> Iterator[None]:
         self._running, token = running, PENDING_EXECUTION.set(self)
         try:
             yield
         except Exception as error:
-            meant = error if running is None else self._failure(error)
-            if meant is error:
+            translated = error if running is None else self._translate_error(error)
+            if translated is error:
                 raise
-            raise meant from error
+            raise translated from error
         finally:
             PENDING_EXECUTION.reset(token)
 
     @contextmanager
-    def refused(self) -> Iterator[None]:
+    def expect_rejection(self) -> Iterator[None]:
         """Let the framework reject arguments that yield no key, so the model gets its usual validation message."""
         try:
-            with self._by_framework(None):
+            with self._framework_scope(None):
                 yield
         except Exception as error:
-            if isinstance(error, (EpochfenceError, *self._asks)):
+            if isinstance(error, (EpochfenceError, *self._interrupt_types)):
                 raise
             raise build_no_effect_error(self.tool.name, None, format_error_for_model(error)) from error
 
     @contextmanager
-    def started(self) -> Iterator[None]:
+    def function_scope(self) -> Iterator[None]:
         """Wrap the tool's function itself. Raises UsageError if it may not start."""
         if self._running is None or self._call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
-        ended = self._allow_start(self._running.call_id)
+        finished = self._register_invocation(self._running.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
             with self._call.enter_tool_site(self._running):
                 yield
         except BaseException as error:
             self.error = error
-            self._in_doubt |= not (isinstance(error, self._asks) or self.tool.declared_errors.covers(error))
+            self._in_doubt |= not (isinstance(error, self._interrupt_types) or self.tool.declared_errors.covers(error))
             raise
         finally:
             PENDING_EXECUTION.reset(token)
-            ended.set_result(None)
+            finished.set_result(None)
 
-    def _allow_start(self, call_id: str) -> "futures.Future[None]":
-        ended = futures.Future[None]()
+    def _register_invocation(self, call_id: str) -> "futures.Future[None]":
+        finished = futures.Future[None]()
         name = self.tool.name
-        ended.set_running_or_notify_cancel()  # so it cannot be cancelled
-        with self._starting:
+        finished.set_running_or_notify_cancel()  # so it cannot be cancelled
+        with self._start_lock:
             is_closed = self._is_closed
-            is_again = bool(self._functions) and not self.tool.idempotent
-            if not is_closed and not is_again:
-                self._functions.append(ended)
-                return ended
+            is_duplicate = bool(self._invocations) and not self.tool.idempotent
+            if not is_closed and not is_duplicate:
+                self._invocations.append(finished)
+                return finished
         if is_closed:
-            said = "code between the fence and a tool calls it after its call had ended, and was refused"
-            log.error(said, tool=name, call_id=call_id, what_to_do="leave the deadline to @fenced(timeout=…)")
+            message = "code between the fence and a tool calls it after its call had ended, and was refused"
+            log.error(message, tool=name, call_id=call_id, what_to_do="leave the deadline to @fenced(timeout=…)")
             raise UsageError(f"{name} was not started: its call has ended, because something gave up waiting")
-        said = "code between the fence and a tool calls it again, and was refused"
-        log.error(said, tool=name, call_id=call_id, what_to_do="put retries outside of the fence")
+        message = "code between the fence and a tool calls it again, and was refused"
+        log.error(message, tool=name, call_id=call_id, what_to_do="put retries outside of the fence")
         raise StartedTwiceError(f"{name} was started already: put retries outside of the fence")
 
     def _close(self) -> "list[futures.Future[None]]":
         """Reject further invocations, and return those already started."""
-        with self._starting:
+        with self._start_lock:
             self._is_closed = True
-        return self._functions
+        return self._invocations
 
-    async def _function_has_ended(self) -> None:
+    async def _wait_for_invocations(self) -> None:
         """Defer cancellation until the function exits. An outcome recorded earlier could miss its effect."""
         cancelled = False
-        for function in self._close():
-            while not function.done():
+        for invocation in self._close():
+            while not invocation.done():
                 try:
-                    await asyncio.wrap_future(function)
+                    await asyncio.wrap_future(invocation)
                 except asyncio.CancelledError:
                     cancelled = True
         if cancelled:
             raise asyncio.CancelledError
 
-    def keep(self, returned: Any) -> Any:
+    def record_return(self, returned: Any) -> Any:
         """Record the function's return value unless it is an interrupt, and pass it through."""
-        if not isinstance(returned, self._asks):
+        if not isinstance(returned, self._interrupt_types):
             self.returned = returned
         return returned
 
-    def _payload(self, said: Any) -> dict[str, Any]:
+    def _build_payload(self, response: Any) -> dict[str, Any]:
         """Build the payload to log from the framework's response, or raise if the call did not succeed."""
-        if isinstance(said, ErrorAnswer):
+        if isinstance(response, ErrorAnswer):
             if self.returned is not UNSET:
-                self.error = AnsweredWithError(str(said.answer))
+                self.error = AnsweredWithError(str(response.answer))
                 raise self.error
-            said = said.answer
-        elif not self._functions:
+            response = response.answer
+        elif not self._invocations:
             log.warning(
                 "a fenced tool has an answer, but its function was not called: another function answered",
                 tool=self.tool.name,
@@ -188,46 +188,50 @@ class Execution:
             )
         if self.returned is not UNSET:
             stored, _ = serialize_result(self.tool.forms["return"], self.returned)
-            whole = stored | ({} if said is self.returned else {"answer": said})
+            payload = stored | ({} if response is self.returned else {"answer": response})
             if self.tool.refused is not None and self.tool.refused(self.returned):
-                raise NoEffect(whole)
-            return whole
+                raise NoEffect(payload)
+            return payload
         if self.error is None:  # the framework has refused the call
-            raise NoEffect({"answer": said})
-        raise self._failure(self.error)
+            raise NoEffect({"answer": response})
+        raise self._translate_error(self.error)
 
-    def _failure(self, error: BaseException) -> BaseException:
+    def _translate_error(self, error: BaseException) -> BaseException:
         """Choose the error to report. Prefer the function's, as the framework's says nothing about the effect."""
-        if self.error is None or isinstance(error, self._asks):
+        if self.error is None or isinstance(error, self._interrupt_types):
             self.error = error
         if self._in_doubt or self.returned is not UNSET:
             return self.error
-        if isinstance(self.error, self._asks):
+        if isinstance(self.error, self._interrupt_types):
             return NoEffect({"asks": True})
         assert self._call is not None
         self._call.error = self.error
         return self._call.build_refusal(self.error)
 
-    def answer(self, ended: Ended) -> Any:
+    def get_response(self, call_result: Ended) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
         self._call.warn_if_key_conflict()
-        said = parse_json_object(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
-        if "answer" in said or "returned" in said:
-            if "answer" in said:
-                return said["answer"]
-            return decode_bytes(said["returned"], said.get("shape"))
-        cause = deserialize_error(said, self.tool.no_effect) if ended.run is None else self.error
-        if "asks" in said and cause is not None:
+        payload = (
+            parse_json_object(call_result.outcome.payload)
+            if isinstance(call_result.outcome, Committed | Failed)
+            else {}
+        )
+        if "answer" in payload or "returned" in payload:
+            if "answer" in payload:
+                return payload["answer"]
+            return decode_bytes(payload["returned"], payload.get("shape"))
+        cause = deserialize_error(payload, self.tool.no_effect) if call_result.run is None else self.error
+        if "asks" in payload and cause is not None:
             raise cause
-        raise self._call.build_failure(ended, cause) from cause
+        raise self._call.build_failure(call_result, cause) from cause
 
 
-PENDING_EXECUTION: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
+PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)
 """Tells the `@fenced` wrapper that the call is already fenced by this execution."""
 
 
-class WholeRuns(ABC):
+class LegacyRunMixin(ABC):
     """The methods of `Fence` that only adapters of version 0.2.0 call."""
 
     _bridge: RuntimeBridge
@@ -253,8 +257,8 @@ class WholeRuns(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
-            return await self._run_whole(tool, arguments, execute, asks)
+        with self._enter_model_call(tool, arguments, identity, asks, undo_if_cancelled):
+            return await self._run_execution(tool, arguments, execute, asks)
 
     def run_blocking(
         self,
@@ -267,18 +271,18 @@ class WholeRuns(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
-            return self._run_whole_blocking(tool, arguments, execute, asks)
+        with self._enter_model_call(tool, arguments, identity, asks, undo_if_cancelled):
+            return self._run_execution_blocking(tool, arguments, execute, asks)
 
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
-        with _declared_errors(tool):
-            return await self._run_whole(tool, arguments, execute, ())
+        with _unwrap_declared_errors(tool):
+            return await self._run_execution(tool, arguments, execute, ())
 
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Blocking version of `call`."""
-        with _declared_errors(tool):
-            return self._run_whole_blocking(tool, arguments, execute, ())
+        with _unwrap_declared_errors(tool):
+            return self._run_execution_blocking(tool, arguments, execute, ())
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
@@ -286,12 +290,12 @@ class WholeRuns(ABC):
         if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
             return None
 
-        async def written() -> None:
+        async def wait_until_written() -> None:
             await asyncio.shield(cancelling)
 
-        return asyncio.run_coroutine_threadsafe(written(), self._bridge.owner.loop)
+        return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
-    def _whole(
+    def _enter_model_call(
         self,
         tool: FencedTool,
         arguments: dict[str, Any],
@@ -305,31 +309,31 @@ class WholeRuns(ABC):
             )
         )
 
-    async def _run_whole(
+    async def _run_execution(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
     ) -> Any:
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with Execution(tool, None, asks).refused():
-                return unwrap_result(await answer if inspect.isawaitable(answer := execute()) else answer)
-        execution = Execution(tool, call, asks)
-        return execution.answer(await call.run(execution.body(execute)))
+            with FrameworkExecution(tool, None, asks).expect_rejection():
+                return unwrap_result(await response if inspect.isawaitable(response := execute()) else response)
+        execution = FrameworkExecution(tool, call, asks)
+        return execution.get_response(await call.run(execution.build_body(execute)))
 
-    def _run_whole_blocking(
+    def _run_execution_blocking(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
     ) -> Any:
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with Execution(tool, None, asks).refused():
+            with FrameworkExecution(tool, None, asks).expect_rejection():
                 return unwrap_result(execute())
-        execution = Execution(tool, call, asks)
-        return execution.answer(call.run_blocking(execution.body(execute)))
+        execution = FrameworkExecution(tool, call, asks)
+        return execution.get_response(call.run_blocking(execution.build_body(execute)))
 
 
 @contextmanager
-def _declared_errors(tool: FencedTool) -> Iterator[None]:
+def _unwrap_declared_errors(tool: FencedTool) -> Iterator[None]:
     try:
         yield
     except NotDone as error:

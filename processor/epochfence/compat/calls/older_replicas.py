@@ -27,7 +27,7 @@ from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_targe
 from epochfence.calls.run_state import Run, RunPhase
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
-from epochfence.compat.calls.undo_barrier import has_barred_older_replicas
+from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
@@ -41,47 +41,47 @@ from epochfence.system.bounded_dict import BoundedDict
 
 log = Log()
 
-Work = Coroutine[Any, Any, None]
+FollowUp = Coroutine[Any, Any, None]
 
-_CLOCKS_DIFFER_MS = 500
-_NEWS_MS = 24 * 3_600_000
+_CLOCK_SKEW_MS = 500
+_REPORT_WINDOW_MS = 24 * 3_600_000
 """Only problems this recent are reported, because a process without a journal rereads the whole log at startup."""
-_MOST_UNDO_CALLS = 10_000
+_MAX_UNDO_CALLS = 10_000
 
 
-class OlderReplicas:
+class LegacyReplicaMonitor:
     """Pass each decision to `check_decision` before `open_calls` receives it."""
 
-    def __init__(self, calls: CallLog, unfinished: OpenCalls) -> None:
-        self._calls = calls
-        self._unfinished = unfinished
-        self._undo_calls: BoundedDict[str, int] = BoundedDict(_MOST_UNDO_CALLS)
+    def __init__(self, call_log: CallLog, open_calls: OpenCalls) -> None:
+        self._call_log = call_log
+        self._open_calls = open_calls
+        self._fenced_ms_by_undo_id: BoundedDict[str, int] = BoundedDict(_MAX_UNDO_CALLS)
         """When each of this agent's recent undo calls was fenced, which is when its rollback started."""
 
-    def work_after(self, found: CommittedDecision) -> Work | None:
+    def check_decision(self, committed: CommittedDecision) -> FollowUp | None:
         """If the decision may indicate a problem, return a coroutine that repairs or reports it."""
-        decision = found.decision
+        decision = committed.decision
         if decision.event is EventType.TIMEOUT:
-            self._note_undo_call(found)
+            self._record_undo_call(committed)
         elif decision.event is EventType.TOOL_CALL and decision.committed_outcome is Outcome.SUCCESS:
-            return self._work_after_repetition(found)
-        elif decision.event is EventType.COMPENSATION and _is_last_ok_of_an_undo(decision):
-            return self._work_after_undo(found)
+            return self._check_repeated_call(committed)
+        elif decision.event is EventType.COMPENSATION and _is_final_undo_ok(decision):
+            return self._check_undo(committed)
         return None
 
-    def _work_after_undo(self, found: CommittedDecision) -> Work | None:
-        call = self._unfinished.calls.get(found.decision.call_id)
+    def _check_undo(self, committed: CommittedDecision) -> FollowUp | None:
+        call = self._open_calls.calls.get(committed.decision.call_id)
         if call is None:
             return None
-        run = self._unfinished.runs.get(call.call_id)
-        if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, found.timestamp_ms):
+        run = self._open_calls.runs.get(call.call_id)
+        if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, committed.timestamp_ms):
             return self._reopen(call, run)
-        if call.is_finishing and not call.is_cancelled and self._is_news(found):
-            return self._report_undo(call)
+        if call.is_finishing and not call.is_cancelled and self._is_recent(committed):
+            return self._report_legacy_undo(call)
         return None
 
-    def _is_news(self, found: CommittedDecision) -> bool:
-        return self._calls.now_ms() - found.timestamp_ms < _NEWS_MS
+    def _is_recent(self, committed: CommittedDecision) -> bool:
+        return self._call_log.now_ms() - committed.timestamp_ms < _REPORT_WINDOW_MS
 
     async def _reopen(self, call: UnfinishedCall, run: Run) -> None:
         """Trigger another undo after the settle time (steps 2 and 3 above)."""
@@ -91,53 +91,53 @@ class OlderReplicas:
             what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
         if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
-            self._unfinished.add_target(
+            self._open_calls.add_target(
                 call.call_id, compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
             )
-        calls = self._calls
-        await asyncio.sleep((_settled_ms(call) - calls.now_ms()) / 1000)
-        now_ms = calls.connection.now_ms()
+        call_log = self._call_log
+        await asyncio.sleep((_settled_ms(call) - call_log.now_ms()) / 1000)
+        now_ms = call_log.connection.now_ms()
         event = Result(
-            new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, calls.source, now_ms
+            new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
         )
-        await retry(lambda: calls.connection.append(event))
+        await retry(lambda: call_log.connection.append(event))
 
-    def _note_undo_call(self, found: CommittedDecision) -> None:
-        call_id = found.decision.call_id
-        if found.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._unfinished.calls:
-            self._undo_calls.setdefault(call_id, found.timestamp_ms)
+    def _record_undo_call(self, committed: CommittedDecision) -> None:
+        call_id = committed.decision.call_id
+        if committed.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._open_calls.calls:
+            self._fenced_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
 
-    def _work_after_repetition(self, found: CommittedDecision) -> Work | None:
+    def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
         """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
-        decision = found.decision
-        taken_back_ms = self._undo_calls.get(undo_id(decision.call_id))
-        if taken_back_ms is None or found.timestamp_ms < taken_back_ms or not self._is_news(found):
+        decision = committed.decision
+        rolled_back_ms = self._fenced_ms_by_undo_id.get(undo_id(decision.call_id))
+        if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
             return None
         kind = parse_call_kind(decision.call_id)
         # Version 0.2.0 accepts the result of a conflicting call only if the call has a key.
         if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
-            return self._report_answer(decision)
+            return self._report_stale_result(decision)
         return None
 
-    async def _report_answer(self, decision: Decision) -> None:
+    async def _report_stale_result(self, decision: Decision) -> None:
         """Log an error if the request has no labels, which identifies 0.2.0. Later versions check for a rollback."""
         with suppress(EpochfenceError):
-            request = await self._calls.fetch_tool_call(decision.call_id, decision.input.offset)
-            if not request.labels:
+            tool_call = await self._call_log.fetch_tool_call(decision.call_id, decision.input.offset)
+            if not tool_call.labels:
                 log.error(
                     "a replica of epochfence 0.2.0 may have told its caller that a call stands which was taken back",
                     call_id=decision.call_id,
                     what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
                 )
 
-    async def _report_undo(self, call: UnfinishedCall) -> None:
+    async def _report_legacy_undo(self, call: UnfinishedCall) -> None:
         """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
         ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
-            has_ending = await read_attempt_outcome(self._calls, ref) is not None
-            if has_ending and await has_barred_older_replicas(self._calls, ref):
+            has_outcome = await read_attempt_outcome(self._call_log, ref) is not None
+            if has_outcome and await has_undo_barrier(self._call_log, ref):
                 return
-            if self._calls.is_within_retention(call.opened_at_ms):
+            if self._call_log.is_within_retention(call.opened_at_ms):
                 log.error(
                     "an older replica has undone a call that was to be finished",
                     call_id=call.call_id,
@@ -145,14 +145,14 @@ class OlderReplicas:
                 )
 
 
-def _is_last_ok_of_an_undo(decision: Decision) -> bool:
+def _is_final_undo_ok(decision: Decision) -> bool:
     if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE) or decision.unsettled:
         return False
     return closing_of(decision).by is Closer.UNDO
 
 
 def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
-    return _must_settle(call) and closed_ms + _CLOCKS_DIFFER_MS < _settled_ms(call)
+    return _must_settle(call) and closed_ms + _CLOCK_SKEW_MS < _settled_ms(call)
 
 
 def _must_settle(call: UnfinishedCall) -> bool:

@@ -10,7 +10,7 @@ def revoke_read_access(path: str) -> None:
 
     Write access means that the journal is shared deliberately, so it is left in place.
     """
-    for file in (Path(path + ending) for ending in ("", "-wal", "-shm")):
+    for file in (Path(path + suffix) for suffix in ("", "-wal", "-shm")):
         with suppress(OSError):  # it is missing, or another user's
             mode = stat.S_IMODE(file.stat().st_mode)
             if mode & 0o077 and not mode & stat.S_IWOTH:

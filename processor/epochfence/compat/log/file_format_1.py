@@ -8,12 +8,12 @@ import sqlite3
 from epochfence.log.file.records import PACKED_TOPICS, Records
 
 
-def migrate_format_1(db: sqlite3.Connection, records: Records, partitions: int) -> None:
+def migrate_format_1(db: sqlite3.Connection, records: Records, partition_count: int) -> None:
     """Add the tables and columns of format 2, in the open transaction."""
-    for number in range(partitions):
-        records.create_packs(number)
-        db.execute(f'ALTER TABLE "epoch-table-{number}" ADD COLUMN loan BLOB')
+    for partition in range(partition_count):
+        records.create_packs(partition)
+        db.execute(f'ALTER TABLE "epoch-table-{partition}" ADD COLUMN loan BLOB')
         # A 0.2.0 reader may still have the file open. Renaming a column makes it fail instead of silently missing the
         # packed records.
         for topic in (*PACKED_TOPICS, "epoch-table"):
-            db.execute(f'ALTER TABLE "{topic}-{number}" RENAME COLUMN timestamp_ms TO time_ms')
+            db.execute(f'ALTER TABLE "{topic}-{partition}" RENAME COLUMN timestamp_ms TO time_ms')

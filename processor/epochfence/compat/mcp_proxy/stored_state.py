@@ -10,18 +10,18 @@ from typing import Any, NamedTuple
 
 from epochfence.protocol.events import ToolCall
 
-_NAMES_A_TARGET = re.compile(r"(?!PIP_|UV_)\w+_(HOST|HOSTNAME|USER|USERNAME|PASSWORD|API_KEY|API_TOKEN)")
+_BACKEND_VARIABLE = re.compile(r"(?!PIP_|UV_)\w+_(HOST|HOSTNAME|USER|USERNAME|PASSWORD|API_KEY|API_TOKEN)")
 
 
-def is_digest_of_0_4_ambiguous(ignored_variables: Iterable[str]) -> bool:
+def is_legacy_digest_ambiguous(ignored_variables: Iterable[str]) -> bool:
     """Whether the `environment` digest of 0.3.0 and 0.4.0 ignored a variable that may select a different backend.
 
     If so, the client cannot claim those releases' calls: a client with a different `SSH_HOST` had the same digest.
     """
-    return any(map(_NAMES_A_TARGET.fullmatch, ignored_variables))
+    return any(map(_BACKEND_VARIABLE.fullmatch, ignored_variables))
 
 
-class UntoldCall(NamedTuple):
+class UndeliveredCall(NamedTuple):
     """A 0.4.0 call whose outcome never reached a client. `result` is None unless it succeeded."""
 
     call_id: str
@@ -32,46 +32,46 @@ class UntoldCall(NamedTuple):
     result: dict[str, Any] | None = None
 
     @classmethod
-    def of_open_call(cls, opening: ToolCall, body: dict[str, Any], now_ms: int) -> "UntoldCall":
+    def from_open_call(cls, event: ToolCall, body: dict[str, Any], now_ms: int) -> "UndeliveredCall":
         """Build from the log's event, for a call that has no file because its daemon was killed while it ran."""
-        tool = opening.tool.partition("/")[2]
-        age_s = (now_ms - opening.occurred_at_ms) / 1000
-        return cls(opening.call_id, tool, body.get("arguments", {}), body.get("environment", ""), age_s)
+        tool = event.tool.partition("/")[2]
+        age_s = (now_ms - event.occurred_at_ms) / 1000
+        return cls(event.call_id, tool, body.get("arguments", {}), body.get("environment", ""), age_s)
 
 
-def untold_calls_of_0_4(folder: Path) -> list[tuple[Path, UntoldCall]]:
+def read_undelivered_calls(directory: Path) -> list[tuple[Path, UndeliveredCall]]:
     """Return each file in 0.4.0's `untold/` directory with its call, oldest first. Skip unreadable files."""
     calls = []
-    for file in folder.glob("untold/*.json"):
+    for file in directory.glob("untold/*.json"):
         with suppress(OSError, ValueError, TypeError, KeyError):
             stored = json.loads(file.read_bytes())
             result = stored["answer"]["result"] if stored["fate"] == "succeeded" else None
-            call = stored["call_id"], stored["tool"], stored["arguments"], stored["environment"]
-            calls.append((file, UntoldCall(*call, time.time() - stored["since_s"], result)))
-    return sorted(calls, key=lambda found: -found[1].age_s)
+            fields = stored["call_id"], stored["tool"], stored["arguments"], stored["environment"]
+            calls.append((file, UndeliveredCall(*fields, time.time() - stored["since_s"], result)))
+    return sorted(calls, key=lambda item: -item[1].age_s)
 
 
-class ReleasedNotes:
+class LegacyCallJournal:
     """The `calls.jsonl` of 0.2.0. Each line records that a call started, was undone, or finished (`over`)."""
 
-    def __init__(self, folder: Path) -> None:
-        entries = list(_json_lines(folder / "calls.jsonl"))
+    def __init__(self, directory: Path) -> None:
+        entries = list(_read_json_lines(directory / "calls.jsonl"))
         started = {entry["call_id"]: entry for entry in entries if "call_id" in entry}
-        over = {entry.get("over") for entry in entries}
-        self.not_over: dict[str, tuple[str, int]] = {
+        finished_ids = {entry.get("over") for entry in entries}
+        self.unfinished: dict[str, tuple[str, int]] = {
             call_id: (entry["tool"], int(entry["at_s"] * 1000))
             for call_id, entry in started.items()
-            if call_id not in over
+            if call_id not in finished_ids
         }
         """Call id -> (tool, start time in Unix milliseconds)."""
-        self._to_undo = started.keys() - {entry.get("undone") for entry in entries}
+        self._ids_needing_undo = started.keys() - {entry.get("undone") for entry in entries}
 
     def needs_undo(self, call_id: str) -> bool:
         """False if the call was never sent, or was already undone after its tool finished."""
-        return call_id in self._to_undo
+        return call_id in self._ids_needing_undo
 
 
-def _json_lines(path: Path) -> Iterator[dict[str, Any]]:
+def _read_json_lines(path: Path) -> Iterator[dict[str, Any]]:
     with suppress(FileNotFoundError):
         for line in path.read_bytes().splitlines():
             # A killed daemon may have left a partial last line.

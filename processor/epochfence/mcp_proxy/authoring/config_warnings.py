@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.compat.mcp_proxy.guessed_undos import may_be_a_guess
+from epochfence.compat.mcp_proxy.guessed_undos import may_be_legacy_guess
 from epochfence.logger import Log
 from epochfence.mcp_proxy.authoring import config_mistakes, proofs
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -29,7 +29,7 @@ class ConfigWarnings:
     def at_the_start(self) -> None:
         for name, table in self._config.tools.items():
             self._tell(name, config_mistakes.in_itself(table))
-            if may_be_a_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
+            if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
                 self._tell_once_of_a_guess(name, table)
 
     def compare_with(self, tools: Mapping[str, ListedTool]) -> None:

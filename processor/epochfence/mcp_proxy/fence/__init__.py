@@ -5,6 +5,6 @@ client times out on `create_issue`, "undo" aborts the call and deletes the issue
 call complete, and gives its result to the client's retry (`FinishingCall`).
 """
 
-from epochfence.compat.former_modules import names_of
+from epochfence.compat.former_modules import make_forwarding_getattr
 
-__getattr__ = names_of(__name__, "proxy_fence")
+__getattr__ = make_forwarding_getattr(__name__, "proxy_fence")

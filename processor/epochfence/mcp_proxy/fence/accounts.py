@@ -19,7 +19,7 @@ import json
 import re
 from functools import lru_cache
 
-from epochfence.compat.mcp_proxy.stored_state import is_digest_of_0_4_ambiguous
+from epochfence.compat.mcp_proxy.stored_state import is_legacy_digest_ambiguous
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.servers import Greeting, environment_for, headers_for
 from epochfence.mcp_proxy.transport.session import Account
@@ -80,7 +80,7 @@ def account_of(server: ServerConfig, greeting: Greeting) -> Account:
         environment=digest_with_user(relevant | {"=format": "5"}),
         lasting=_digest(server.name, _lasting(naming)),
         process=digest(json.dumps(_users(variables), sort_keys=True)),
-        released=None if is_digest_of_0_4_ambiguous(variables.keys() - steady.keys()) else digest_with_user(steady),
+        released=None if is_legacy_digest_ambiguous(variables.keys() - steady.keys()) else digest_with_user(steady),
     )
 
 

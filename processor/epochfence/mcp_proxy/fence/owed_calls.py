@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 from typing import NamedTuple
 
-from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 
@@ -21,4 +21,4 @@ def owed_in(files: DaemonFiles) -> list[Owed]:
     """Read the snapshot, falling back to the call journal of 0.2.0. Safe while the daemon is running."""
     with suppress(OSError, ValueError, TypeError):
         return [Owed(*fields) for fields in json.loads(files.owed.read_text("utf-8"))]
-    return [Owed(call_id, *call) for call_id, call in ReleasedNotes(files.folder).not_over.items()]
+    return [Owed(call_id, *call) for call_id, call in LegacyCallJournal(files.folder).unfinished.items()]

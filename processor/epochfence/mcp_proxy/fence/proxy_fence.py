@@ -26,8 +26,8 @@ from epochfence.calls.open_calls import UnfinishedCall, hash_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
-from epochfence.compat.mcp_proxy.untold_calls import import_untold_calls
+from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
+from epochfence.compat.mcp_proxy.untold_calls import import_undelivered_calls
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -129,7 +129,7 @@ class ProxyFence(SessionFence):
     async def _hold(self) -> None:
         """Connect to the log, recover the previous daemon's calls, and serve until stopped."""
         server = self.config.server.name
-        notes = await in_thread(ReleasedNotes, self._files.folder)
+        notes = await in_thread(LegacyCallJournal, self._files.folder)
         async with connect(self._settings) as connection:
             max_body_bytes = await connection.max_body_bytes()
             self._bodies = await in_thread(Bodies, self._files.bodies, max_body_bytes, connection.decisions_topic_id)
@@ -151,7 +151,7 @@ class ProxyFence(SessionFence):
                 try:
                     await self._calls.until_log_is_read()
                     await takeover.end_lost_calls(self._calls, deliveries, notes, self._read_body)
-                    await import_untold_calls(self._calls, deliveries, self._files, server)
+                    await import_undelivered_calls(self._calls, deliveries, self._files, server)
                     self._ready.set()
                     self.take(self.config)
                     log.info("the fence is held", server=server)

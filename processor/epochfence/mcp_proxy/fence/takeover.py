@@ -7,12 +7,14 @@ from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.clients import Permit
 from epochfence.clients.cluster_retries import retry
-from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.compat.mcp_proxy.untold_calls import import_open_call
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 
 
-async def end_lost_calls(calls: Calls, deliveries: DeliveryTracker, notes: ReleasedNotes, read_body: ReadBody) -> None:
+async def end_lost_calls(
+    calls: Calls, deliveries: DeliveryTracker, notes: LegacyCallJournal, read_body: ReadBody
+) -> None:
     """Abort calls whose responses were lost with the previous daemon.
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
@@ -20,7 +22,7 @@ async def end_lost_calls(calls: Calls, deliveries: DeliveryTracker, notes: Relea
     lost = {
         call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.aborted_at_ms
     }
-    for call_id in {*lost, *notes.not_over} - calls.unfinished.runs.keys():
+    for call_id in {*lost, *notes.unfinished} - calls.unfinished.runs.keys():
         state = await retry(partial(calls.log.fetch_state, call_id))
         # `Permit` means that the log still considers the call to be running.
         if not isinstance(state, Permit):

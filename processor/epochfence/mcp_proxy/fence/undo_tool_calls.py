@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
-from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
+from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
@@ -89,7 +89,7 @@ class Sent:
 class Undoer:
     """Runs the undos and lookups for one server's tools."""
 
-    def __init__(self, daemon: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
+    def __init__(self, daemon: str, bodies: Bodies, notes: LegacyCallJournal, session_for: SessionFor) -> None:
         self._daemon = daemon
         self._bodies = bodies
         self._notes = notes

@@ -7,6 +7,6 @@ Two protocol generations are supported. Up to MCP 2025-11-25, a session starts w
 *sessionless*: every request carries the version and client details in `_meta`.
 """
 
-from epochfence.compat.former_modules import names_of
+from epochfence.compat.former_modules import make_forwarding_getattr
 
-__getattr__ = names_of(__name__, "messages")
+__getattr__ = make_forwarding_getattr(__name__, "messages")
