@@ -14,7 +14,7 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.console.first_page import LogFollower
-from epochfence.console.pages import Pages
+from epochfence.console.pages import PageRenderer
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, install_command
 
@@ -59,9 +59,9 @@ def console(
     window_ms = parse_duration_ms(last)
     open_log = partial(open_live_log, bootstrap_servers, prefix)
     with _open_listener(host, int(address[3])) as listener, LogFollower(open_log, window_ms) as follower:
-        pages = Pages(follower, format_portable_options(bootstrap_servers, prefix))
+        pages = PageRenderer(follower, format_portable_options(bootstrap_servers, prefix))
         # Render once, so that the templates are compiled before the first request.
-        pages.first({})
+        pages.render_dashboard({})
         server = Console(pages, open_log, access)
         # The server re-raises the stop signal after shutdown. StopFlag handles it, which keeps the exit code at 0.
         should_stop = StopFlag()
@@ -69,7 +69,7 @@ def console(
         def on_ready() -> None:
             url_host = f"[{host}]" if ":" in host else host
             print(f"http://{url_host}:{listener.getsockname()[1]}/", flush=True)
-            follower.begin_counting()
+            follower.start_counting()
 
         server.serve(listener, should_stop, on_ready)
 

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from epochfence.errors import UsageError
 
 TOKEN_VARIABLE = "EPOCHFENCE_CONSOLE_TOKEN"
-_TOKEN_MIN_CHARACTERS = 16
+_MIN_TOKEN_LENGTH = 16
 
 
 def is_loopback(host: str) -> bool:
@@ -32,29 +32,29 @@ class AccessRules:
     """Guards a console that listens on `host`. Raises UsageError if the token is too short, or needed but unset."""
 
     def __init__(self, host: str, token: str | None) -> None:
-        how = f"set {TOKEN_VARIABLE}, for example to the output of `openssl rand -hex 16`"
+        hint = f"set {TOKEN_VARIABLE}, for example to the output of `openssl rand -hex 16`"
         if not token and not is_loopback(host):
-            raise UsageError(f"other machines can reach {host}, and the pages show arguments and answers: {how}")
-        if token and len(token) < _TOKEN_MIN_CHARACTERS:
-            raise UsageError(f"the token needs at least {_TOKEN_MIN_CHARACTERS} characters: {how}")
+            raise UsageError(f"other machines can reach {host}, and the pages show arguments and answers: {hint}")
+        if token and len(token) < _MIN_TOKEN_LENGTH:
+            raise UsageError(f"the token needs at least {_MIN_TOKEN_LENGTH} characters: {hint}")
         self._token = token.encode(errors="surrogateescape") if token else None
 
-    def refusal(self, headers: Mapping[str, str]) -> tuple[HTTPStatus, str] | None:
+    def check_request(self, headers: Mapping[str, str]) -> tuple[HTTPStatus, str] | None:
         """Return (status, message) if the request is denied, else None. Header names must be lowercase."""
         host = headers.get("host", "")
         origin = headers.get("origin")
-        if self._token is None and not is_loopback(_name_in(host)):
+        if self._token is None and not is_loopback(_parse_hostname(host)):
             return HTTPStatus.FORBIDDEN, f"Open the console as localhost. Under another name it needs {TOKEN_VARIABLE}."
-        is_elsewhere = headers.get("sec-fetch-site") in ("cross-site", "same-site")
-        is_a_link = headers.get("sec-fetch-dest") == "document"
-        if origin not in (None, f"http://{host}", f"https://{host}") or (is_elsewhere and not is_a_link):
+        is_cross_origin = headers.get("sec-fetch-site") in ("cross-site", "same-site")
+        is_navigation = headers.get("sec-fetch-dest") == "document"
+        if origin not in (None, f"http://{host}", f"https://{host}") or (is_cross_origin and not is_navigation):
             return HTTPStatus.FORBIDDEN, "Other sites may not read the console."
-        if self._token is not None and not hmac.compare_digest(_token_in(headers), self._token):
+        if self._token is not None and not hmac.compare_digest(_parse_token(headers), self._token):
             return HTTPStatus.UNAUTHORIZED, "Give the token as the password, with any user name."
         return None
 
 
-def _name_in(host: str) -> str:
+def _parse_hostname(host: str) -> str:
     """Return the Host header without its port, or "" if it is invalid."""
     try:
         if "@" in host:
@@ -64,12 +64,12 @@ def _name_in(host: str) -> str:
         return ""
 
 
-def _token_in(headers: Mapping[str, str]) -> bytes:
+def _parse_token(headers: Mapping[str, str]) -> bytes:
     """Return the Basic auth password, or the credentials of any other Authorization scheme."""
-    scheme, _, given = headers.get("authorization", "").partition(" ")
+    scheme, _, credentials = headers.get("authorization", "").partition(" ")
     try:
         if scheme.lower() == "basic":
-            return base64.b64decode(given).partition(b":")[2]
-        return given.encode("latin-1")
+            return base64.b64decode(credentials).partition(b":")[2]
+        return credentials.encode("latin-1")
     except ValueError:
         return b""

@@ -38,67 +38,69 @@ class TimeChart(NamedTuple):
     ticks: list[Tick]
 
 
-def interval_ms(span_ms: int, max_intervals: int, at_least_ms: int = _MIN_WIDTH_MS) -> int:
+def choose_interval_ms(span_ms: int, max_intervals: int, min_ms: int = _MIN_WIDTH_MS) -> int:
     """Return the shortest round interval that divides the span into fewer than `max_intervals` parts."""
-    fitting = (width for width in BUCKET_WIDTHS_MS if width >= at_least_ms and span_ms < width * max_intervals)
-    return next(fitting, BUCKET_WIDTHS_MS[-1])
+    candidates = (width for width in BUCKET_WIDTHS_MS if width >= min_ms and span_ms < width * max_intervals)
+    return next(candidates, BUCKET_WIDTHS_MS[-1])
 
 
-def time_charts(buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int) -> list[TimeChart]:
+def build_time_charts(
+    buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int
+) -> list[TimeChart]:
     """Return a chart of all calls, and one without the successful calls, which would dwarf the rest.
 
     If any calls are escalated, the second chart zooms in on the period in which they started.
     """
     if not buckets:
         return []
-    whole = max(min(buckets), since_ms), max(*buckets, now_ms)
-    close = whole
+    full_range = max(min(buckets), since_ms), max(*buckets, now_ms)
+    zoom_range = full_range
     escalated = [start_ms for start_ms, counts in buckets.items() if counts[State.NEEDS_A_PERSON]]
     if escalated:
         margin_ms = max((max(escalated) - min(escalated)) // 2, _MARGIN_BARS * bucket_ms)
-        close = max(min(escalated) - margin_ms, whole[0]), min(max(escalated) + margin_ms, whole[1])
-    about = "Without the done calls" if close == whole else "Around the escalations, without the done calls"
+        zoom_range = max(min(escalated) - margin_ms, full_range[0]), min(max(escalated) + margin_ms, full_range[1])
+    title = "Without the done calls" if zoom_range == full_range else "Around the escalations, without the done calls"
     charts = (
-        _time_chart("Calls by outcome", [*_NOT_DONE, State.DONE], buckets, bucket_ms, *whole),
-        _time_chart(about, _NOT_DONE, buckets, bucket_ms, *close),
+        _build_time_chart("Calls by outcome", [*_NOT_DONE, State.DONE], buckets, bucket_ms, *full_range),
+        _build_time_chart(title, _NOT_DONE, buckets, bucket_ms, *zoom_range),
     )
     return [chart for chart in charts if chart is not None]
 
 
-def _time_chart(
-    about: str,
+def _build_time_chart(
+    title: str,
     states: Sequence[State],
     buckets: Mapping[int, Counter[State]],
     bucket_ms: int,
     first_ms: int,
     last_ms: int,
 ) -> TimeChart | None:
-    bar_ms = interval_ms(last_ms - first_ms, _MAX_BARS, bucket_ms)
+    bar_ms = choose_interval_ms(last_ms - first_ms, _MAX_BARS, bucket_ms)
     bars: dict[int, Counter[State]] = defaultdict(Counter)
     for start_ms, counts in buckets.items():
         bars[start_ms - start_ms % bar_ms].update(counts)
     starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
-    chart = next(build_outcome_chart(about, states, bars, starts_ms), None)
+    chart = next(build_outcome_chart(title, states, bars, starts_ms), None)
     if chart is None:
         return None
-    return TimeChart(chart, bar_ms, _ticks(starts_ms[0], len(starts_ms) * bar_ms))
+    return TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms))
 
 
-def _ticks(first_ms: int, span_ms: int) -> list[Tick]:
+def _build_ticks(first_ms: int, span_ms: int) -> list[Tick]:
     """Return labels at round UTC times, omitting those that would be clipped at the edges."""
-    rough_ms = interval_ms(span_ms, 4 * _MAX_TICKS)
-    steps_ms = (step for step in count(rough_ms, rough_ms) if _DAY_MS % step == 0 or step % _DAY_MS == 0)
+    base_step_ms = choose_interval_ms(span_ms, 4 * _MAX_TICKS)
+    steps_ms = (step for step in count(base_step_ms, base_step_ms) if _DAY_MS % step == 0 or step % _DAY_MS == 0)
     step_ms = next(step for step in steps_ms if span_ms <= step * _MAX_TICKS)
     ticks = []
-    for at_ms in range(first_ms - first_ms % step_ms, first_ms + span_ms, step_ms):
-        percent = round(100 * (at_ms - first_ms) / span_ms, 2)
+    for tick_ms in range(first_ms - first_ms % step_ms, first_ms + span_ms, step_ms):
+        percent = round(100 * (tick_ms - first_ms) / span_ms, 2)
         if 7 <= percent <= 93:
-            ticks.append(Tick(percent, _tick_text(at_ms, step_ms)))
+            ticks.append(Tick(percent, _format_tick(tick_ms, step_ms)))
     return ticks
 
 
-def _tick_text(at_ms: int, step_ms: int) -> str:
-    at = datetime.fromtimestamp(at_ms / 1000, UTC)
-    if at_ms % _DAY_MS == 0:
-        return f"{at:%b} {at.day}"
-    return f"{at:%H:%M:%S}" if step_ms % 60_000 else f"{at:%H:%M}"
+def _format_tick(tick_ms: int, step_ms: int) -> str:
+    tick_time = datetime.fromtimestamp(tick_ms / 1000, UTC)
+    if tick_ms % _DAY_MS == 0:
+        return f"{tick_time:%b} {tick_time.day}"
+    return f"{tick_time:%H:%M:%S}" if step_ms % 60_000 else f"{tick_time:%H:%M}"

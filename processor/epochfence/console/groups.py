@@ -26,20 +26,23 @@ class EscalatedGroup(NamedTuple):
     wordings: int
 
 
-def group_escalated(oldest_first: Sequence[Story]) -> list[EscalatedGroup]:
+def group_escalated(summaries: Sequence[Story]) -> list[EscalatedGroup]:
     """Partition `summaries`, which must be oldest first, into groups. Return the largest group first."""
-    causes: dict[tuple[str, str], list[Story]] = defaultdict(list)
-    for story in oldest_first:
-        causes[story.tool, cause_key(story)].append(story)
+    by_cause: dict[tuple[str, str], list[Story]] = defaultdict(list)
+    for summary in summaries:
+        by_cause[summary.tool, cause_key(summary)].append(summary)
     groups = []
-    for (tool, key), stories in causes.items():
+    for (tool, key), cause_summaries in by_cause.items():
         by_wording: dict[str, list[Story]] = defaultdict(list)
-        for story in stories:
-            by_wording[narrow_cause_key(story)].append(story)
+        for summary in cause_summaries:
+            by_wording[narrow_cause_key(summary)].append(summary)
         if 1 < len(by_wording) <= _MAX_WORDINGS:
-            groups += [EscalatedGroup(tool, narrow, len(some), some[0], 1) for narrow, some in by_wording.items()]
+            groups += [
+                EscalatedGroup(tool, wording_key, len(members), members[0], 1)
+                for wording_key, members in by_wording.items()
+            ]
         else:
-            groups.append(EscalatedGroup(tool, key, len(stories), stories[0], len(by_wording)))
+            groups.append(EscalatedGroup(tool, key, len(cause_summaries), cause_summaries[0], len(by_wording)))
     return sorted(groups, key=lambda group: -group.calls)
 
 
@@ -51,6 +54,8 @@ def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
             continue
         reason = without_ids(group.reason)
         key = group.tool, group.state, reason
-        earlier = merged.get(key)
-        merged[key] = group if earlier is None else earlier._replace(reason=reason, calls=earlier.calls + group.calls)
+        existing = merged.get(key)
+        merged[key] = (
+            group if existing is None else existing._replace(reason=reason, calls=existing.calls + group.calls)
+        )
     return sorted(merged.values(), key=lambda group: (-list(State).index(group.state), -group.calls))

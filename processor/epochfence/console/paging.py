@@ -31,7 +31,7 @@ class Page(NamedTuple):
         return slice((self.number - 1) * PAGE_SIZE, min(self.number * PAGE_SIZE, self.total))
 
 
-def page_number(query: Mapping[str, str]) -> int:
+def parse_page_number(query: Mapping[str, str]) -> int:
     text = query.get("page", "1")
     if not re.fullmatch("[1-9][0-9]{0,5}", text):
         raise UsageError(f"{text!r:.40} is no page: give a number from 1 to 999999")

@@ -9,9 +9,9 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.console.charts import time_charts
+from epochfence.console.charts import build_time_charts
 from epochfence.console.first_page import LogFollower
-from epochfence.console.pages import Pages
+from epochfence.console.pages import PageRenderer
 from epochfence.protocol.conventions import remarks
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
@@ -66,14 +66,14 @@ def archive():
 @pytest.fixture(scope="module")
 def live(archive):
     with LogFollower(lambda: archive, DAY_MS) as follower:
-        follower.begin_counting()
-        until(lambda: follower.view().counts, "the counts")
+        follower.start_counting()
+        until(lambda: follower.get_snapshot().counts, "the counts")
         yield follower
 
 
 @pytest.fixture
 def pages(live):
-    return Pages(live, "--log file:shop.epochfence")
+    return PageRenderer(live, "--log file:shop.epochfence")
 
 
 def rows_of(page, table):
@@ -103,7 +103,7 @@ def ids_of(*kinds):
 
 
 def test_each_cause_is_one_group_with_its_count_and_oldest_age(pages):
-    rows = [text_of(row).partition(" epochfence ")[0] for row in rows_of(pages.first({}), "causes")]
+    rows = [text_of(row).partition(" epochfence ")[0] for row in rows_of(pages.render_dashboard({}), "causes")]
     assert rows == [
         "60 shop/charge 5 h e.g. the undo fails: RuntimeError: 503 for order 0",
         "12 shop/ship 4 h e.g. the undo fails: KeyError: no customer z (one of 12 wordings)",
@@ -114,47 +114,51 @@ def test_each_cause_is_one_group_with_its_count_and_oldest_age(pages):
 
 
 def test_the_command_and_the_link_of_a_group_select_its_calls_alone(pages, live):
-    for kind, row in zip(OUTAGE, rows_of(pages.first({}), "causes"), strict=True):
+    for kind, row in zip(OUTAGE, rows_of(pages.render_dashboard({}), "causes"), strict=True):
         command = text_of(re.search("<code.*</code>", row)[0])
         *start, option, key, log_option, log = shlex.split(command)
         tool = OUTAGE[kind][0]
         assert start in (["epochfence", "resolve", "--tool", tool], ["epochfence", "resolve", f"--tool={tool}"])
         assert (option, log_option, log) == ("--cause", "--log", "file:shop.epochfence")
-        selected = [story.call_id for story in live.view().waiting if story.tool == tool and has_cause(story, key)]
+        selected = [
+            story.call_id for story in live.get_snapshot().waiting if story.tool == tool and has_cause(story, key)
+        ]
         assert selected == ids_of(kind)
         query = query_of(Parsed(row).of("a")[0]["href"])
-        assert listed_ids(pages.waiting, query) == ids_of(kind)
-        assert command in text_of(pages.waiting(query))
+        assert listed_ids(pages.render_escalated, query) == ids_of(kind)
+        assert command in text_of(pages.render_escalated(query))
 
 
 def test_the_pages_of_each_list_have_every_call_once(pages, archive):
     escalated = ids_of(*OUTAGE)
-    assert listed_ids(pages.waiting, {}) == escalated
-    assert listed_ids(lambda query: pages.find(archive, query), {"outcome": "needs-a-person"}) == escalated[::-1]
-    in_conversation = listed_ids(lambda query: pages.conversation(archive, query), {"id": "outage"})
+    assert listed_ids(pages.render_escalated, {}) == escalated
+    assert (
+        listed_ids(lambda query: pages.render_search(archive, query), {"outcome": "needs-a-person"}) == escalated[::-1]
+    )
+    in_conversation = listed_ids(lambda query: pages.render_conversation(archive, query), {"id": "outage"})
     assert in_conversation == [*escalated, "no-0", "no-1", "no-2"]
 
 
 def test_a_search_reads_no_more_stories_than_its_limit(pages, archive, monkeypatch):
-    monkeypatch.setattr("epochfence.console.pages._MAX_FOUND", 60)
-    page = pages.find(archive, {"outcome": "needs-a-person", "page": "999"})
+    monkeypatch.setattr("epochfence.console.pages._MAX_SEARCH_RESULTS", 60)
+    page = pages.render_search(archive, {"outcome": "needs-a-person", "page": "999"})
     assert "These are the newest 60 of 82 calls" in page
     assert len(rows_of(page, "lines")) == 10
 
 
 def test_a_line_has_the_uuid_that_finds_its_call(pages, archive):
     uuid = uuid_of("down-0@0")
-    assert uuid in rows_of(pages.first({}), "lines")[0]
-    assert "down-0" in pages.find(archive, {"text": uuid.upper()})
+    assert uuid in rows_of(pages.render_dashboard({}), "lines")[0]
+    assert "down-0" in pages.render_search(archive, {"text": uuid.upper()})
 
 
 def test_a_link_still_works_after_its_calls_are_resolved(pages):
-    assert "51 to 82 of 82" in pages.waiting({"page": "9"})
-    assert "There are none" in pages.waiting({"tool": "shop/charge", "cause": "no-undo", "page": "2"})
+    assert "51 to 82 of 82" in pages.render_escalated({"page": "9"})
+    assert "There are none" in pages.render_escalated({"tool": "shop/charge", "cause": "no-undo", "page": "2"})
 
 
 def test_other_problems_that_differ_by_an_id_are_one_row(pages):
-    assert [text_of(row) for row in rows_of(pages.first({}), "groups")] == [
+    assert [text_of(row) for row in rows_of(pages.render_dashboard({}), "groups")] == [
         "3 failed shop/charge no stock for # (example)"
     ]
 
@@ -175,7 +179,7 @@ def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
     buckets = {at_ms: Counter({State.DONE: 10_000}) for at_ms in range(0, DAY_MS, MINUTE_MS)}
     for minute in range(12):
         buckets[9 * HOUR_MS + minute * MINUTE_MS][State.NEEDS_A_PERSON] = 3
-    day, outage = time_charts(buckets, MINUTE_MS, 0, DAY_MS)
+    day, outage = build_time_charts(buckets, MINUTE_MS, 0, DAY_MS)
     assert [tick.text for tick in day.ticks] == ["06:00", "12:00", "18:00"]
     assert [outage.chart.bars[end].told for end in (0, -1)] == [
         "1970-01-01 09:00:00.000 UTC: needs a person 3",
@@ -186,5 +190,5 @@ def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
 
 
 def test_the_chart_goes_on_until_now_although_no_call_has_come_since():
-    (drawn,) = time_charts({0: Counter({State.DONE: 1})}, 1_000, 0, HOUR_MS)
+    (drawn,) = build_time_charts({0: Counter({State.DONE: 1})}, 1_000, 0, HOUR_MS)
     assert drawn.chart.ends_ms == [0, HOUR_MS]
