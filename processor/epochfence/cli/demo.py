@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from epochfence.cli._options import BootstrapServers
-from epochfence.demo.show import show
+from epochfence.demo.show import run_demo
 from epochfence.demo.stage import Interrupted
 from epochfence.settings import load_settings
 
@@ -33,8 +33,8 @@ def demo(
     - 1: it does not.
     """
     try:
-        exit_code = show(load_settings(bootstrap_servers=bootstrap_servers), keep=keep, as_json=as_json)
+        exit_code = run_demo(load_settings(bootstrap_servers=bootstrap_servers), keep=keep, as_json=as_json)
     except Interrupted as interrupted:
         typer.echo("epochfence: interrupted. The demo has stopped everything that it started", err=True)
-        exit_code = 128 + interrupted.number
+        exit_code = 128 + interrupted.signum
     raise typer.Exit(exit_code)

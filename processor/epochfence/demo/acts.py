@@ -10,80 +10,95 @@ from dataclasses import dataclass
 
 from epochfence.audit.archive import ClusterSource, read_decisions
 from epochfence.audit.verify import prove
-from epochfence.demo.fenced import act_fenced
-from epochfence.demo.journal import SceneJournal, SceneStep
-from epochfence.demo.naive import NaiveApplication, NaiveCompensator, NaivePlanner, NaiveTool, Participant, Scene
-from epochfence.demo.stage import act
-from epochfence.demo.story import IN_TIME, LATE, writes
-from epochfence.demo.verdict import Evidence
-from epochfence.demo.world import Sight, World
+from epochfence.demo.fenced import run_fenced_calls
+from epochfence.demo.journal import ScenarioJournal, ScenarioStep
+from epochfence.demo.naive import (
+    NaiveApplication,
+    NaiveCompensator,
+    NaivePlanner,
+    NaiveTool,
+    Participant,
+    ScenarioContext,
+)
+from epochfence.demo.stage import run_interruptibly
+from epochfence.demo.story import LATE_CALL, ON_TIME_CALL, make_step_condition
+from epochfence.demo.verdict import DemoEvidence
+from epochfence.demo.world import SeatMap, SeatSnapshot
 from epochfence.engine.process.temporary_processor import Processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings
 
-_SCENE_TIMEOUT_S = 45.0
+_SCENARIO_TIMEOUT_S = 45.0
 _PARTITIONS = load_topic_specs()["decisions"].partitions
 
-Show = Callable[[SceneStep], None]
+StepCallback = Callable[[ScenarioStep], None]
 
 
 @dataclass(frozen=True)
-class FencedHalf:
+class FencedScenarioResult:
     """The final seat state of both calls."""
 
-    in_time: Sight
-    late: Sight
+    on_time: SeatSnapshot
+    late: SeatSnapshot
 
 
-def naive_half(settings: Settings, bootstrap: str, show: Show) -> Sight:
+def run_naive_scenario(settings: Settings, bootstrap: str, on_step: StepCallback) -> SeatSnapshot:
     """Run the late call without epochs or a processor, so that the last message wins."""
-    scene = _scene(settings, bootstrap, show, lambda: None)
-    planner = NaivePlanner(scene)
-    with _on_stage(planner, NaiveTool(scene), NaiveCompensator(scene), NaiveApplication(scene)):
-        planner.ask(LATE)
-        written = writes(scene.journal, LATE.call_id, 2)
-        scene.journal.wait_until(written, "the application to write twice", _SCENE_TIMEOUT_S)
-    return scene.world.seen_by(LATE.call_id)
+    context = _create_context(settings, bootstrap, on_step, lambda: None)
+    planner = NaivePlanner(context)
+    with _run_participants(planner, NaiveTool(context), NaiveCompensator(context), NaiveApplication(context)):
+        planner.request_seat(LATE_CALL)
+        has_written_twice = make_step_condition(context.journal, LATE_CALL.call_id, 2)
+        context.journal.wait_until(has_written_twice, "the application to write twice", _SCENARIO_TIMEOUT_S)
+    return context.seat_map.get_snapshot(LATE_CALL.call_id)
 
 
-def fenced_half(settings: Settings, bootstrap: str, processor: Processor, show: Show) -> FencedHalf:
+def run_fenced_scenario(
+    settings: Settings, bootstrap: str, processor: Processor, on_step: StepCallback
+) -> FencedScenarioResult:
     """Run the on-time call, then the late call, with clients that act only on committed decisions."""
-    scene = _scene(settings, bootstrap, show, processor.raise_if_gone)
-    act(act_fenced(scene))
-    return FencedHalf(scene.world.seen_by(IN_TIME.call_id), scene.world.seen_by(LATE.call_id))
+    context = _create_context(settings, bootstrap, on_step, processor.raise_if_gone)
+    run_interruptibly(run_fenced_calls(context))
+    return FencedScenarioResult(
+        context.seat_map.get_snapshot(ON_TIME_CALL.call_id), context.seat_map.get_snapshot(LATE_CALL.call_id)
+    )
 
 
-def gather(settings: Settings, bootstrap: str, naive: Sight, fenced: FencedHalf) -> Evidence:
+def collect_evidence(
+    settings: Settings, bootstrap: str, naive: SeatSnapshot, fenced: FencedScenarioResult
+) -> DemoEvidence:
     """Read back and verify the fenced scenario's log."""
-    archive = ClusterSource(settings, bootstrap)
+    log = ClusterSource(settings, bootstrap)
     decisions = [
-        decision for number in range(archive.facts.partition_count) for decision in _decisions(archive, number)
+        decision for partition in range(log.facts.partition_count) for decision in _read_partition(log, partition)
     ]
-    return Evidence(naive, fenced.in_time, fenced.late, decisions, prove(archive))
+    return DemoEvidence(naive, fenced.on_time, fenced.late, decisions, prove(log))
 
 
-def _decisions(archive: ClusterSource, number: int) -> Iterator[Decision]:
-    return (decided.decision for decided in read_decisions(archive, number))
+def _read_partition(log: ClusterSource, partition: int) -> Iterator[Decision]:
+    return (record.decision for record in read_decisions(log, partition))
 
 
-def _scene(settings: Settings, bootstrap: str, show: Show, check: Callable[[], None]) -> Scene:
-    world = World()
-    return Scene(settings, bootstrap, _PARTITIONS, world, SceneJournal(world, show, check))
+def _create_context(
+    settings: Settings, bootstrap: str, on_step: StepCallback, check_health: Callable[[], None]
+) -> ScenarioContext:
+    seat_map = SeatMap()
+    return ScenarioContext(settings, bootstrap, _PARTITIONS, seat_map, ScenarioJournal(seat_map, on_step, check_health))
 
 
 @contextmanager
-def _on_stage(*participants: Participant) -> Iterator[None]:
+def _run_participants(*participants: Participant) -> Iterator[None]:
     try:
         for participant in participants:
             participant.start()
         yield
     finally:
-        _leave(participants)
+        _stop_participants(participants)
 
 
-def _leave(participants: Sequence[Participant]) -> None:
+def _stop_participants(participants: Sequence[Participant]) -> None:
     for participant in participants:
-        participant.ask_to_leave()
+        participant.request_stop()
     for participant in participants:
-        participant.wait_until_left()
+        participant.join()

@@ -17,9 +17,18 @@ from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
-from epochfence.demo.journal import RecordPlace
-from epochfence.demo.naive import Scene
-from epochfence.demo.story import CALLS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, DemoCall, conclude, writes
+from epochfence.demo.journal import DemoRecordPosition
+from epochfence.demo.naive import ScenarioContext
+from epochfence.demo.story import (
+    CALLS_BY_ID,
+    LATE_CALL,
+    ON_TIME_CALL,
+    SLOW_RESULT_DELAY_MS,
+    TOOL,
+    DemoCall,
+    apply_decision,
+    make_step_condition,
+)
 from epochfence.demo.world import ReservationState
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
@@ -28,8 +37,8 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout, Too
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.system.asyncio_compat import timeout
 
-_LOOK_S = 0.02
-_SCENE_TIMEOUT_S = 45.0
+_POLL_INTERVAL_S = 0.02
+_SCENARIO_TIMEOUT_S = 45.0
 
 
 class _QuietCompensator(Compensator):
@@ -39,21 +48,25 @@ class _QuietCompensator(Compensator):
         return False
 
 
-async def act_fenced(scene: Scene) -> None:
+async def run_fenced_calls(context: ScenarioContext) -> None:
     """Run the on-time call, then the late call. Raises ClusterError if the scenario stalls."""
-    settings = scene.settings.model_copy(update={"bootstrap_servers": scene.bootstrap, "log": None})
+    settings = context.settings.model_copy(update={"bootstrap_servers": context.bootstrap, "log": None})
     # Enough for a one-off run. A gateway that must survive a crash needs a file journal.
-    memory = MemoryJournal()
-    async with connect(settings) as silent:
-        connection = _Telling(silent, scene)
-        gateway = ToolGateway(connection, {TOOL: _SeatTool(scene).reserve}, journal=memory)
-        compensator = _QuietCompensator(connection, _SeatUndo(scene).free, journal=memory)
-        async with gateway, compensator, Planner(connection) as planner, _record_keeper(connection, scene):
+    client_journal = MemoryJournal()
+    async with connect(settings) as raw_connection:
+        connection = _RecordingConnection(raw_connection, context)
+        gateway = ToolGateway(connection, {TOOL: _SeatTool(context).reserve}, journal=client_journal)
+        compensator = _QuietCompensator(connection, _SeatUndo(context).free, journal=client_journal)
+        async with gateway, compensator, Planner(connection) as planner, _run_application(connection, context):
             try:
-                await _ask(planner, IN_TIME)
-                await _until(scene, writes(scene.journal, IN_TIME.call_id, 1), "call 6 to be written down")
-                await _ask(planner, LATE)
-                await _until(scene, writes(scene.journal, LATE.call_id, 2), "the late answer to be decided")
+                await _request_seat(planner, ON_TIME_CALL)
+                await _wait_until(
+                    context, make_step_condition(context.journal, ON_TIME_CALL.call_id, 1), "call 6 to be written down"
+                )
+                await _request_seat(planner, LATE_CALL)
+                await _wait_until(
+                    context, make_step_condition(context.journal, LATE_CALL.call_id, 2), "the late answer to be decided"
+                )
             except BaseException:
                 # After an error there is nothing to wait for or to undo.
                 gateway.stop(grace_ms=0)
@@ -61,64 +74,68 @@ async def act_fenced(scene: Scene) -> None:
                 raise
 
 
-async def _ask(planner: Planner, call: DemoCall) -> None:
+async def _request_seat(planner: Planner, call: DemoCall) -> None:
     # The backend rejects cancelled keys, so an undo is final and a late success needs no second undo.
     terms = Terms(orphans=Orphans.REPORT)
     await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=call.deadline_ms, terms=terms)
 
 
-async def _until(scene: Scene, seen: Callable[[], bool], what: str) -> None:
+async def _wait_until(context: ScenarioContext, condition: Callable[[], bool], description: str) -> None:
     try:
-        async with timeout(_SCENE_TIMEOUT_S):
-            while not seen():
-                scene.journal.raise_if_over()
-                await asyncio.sleep(_LOOK_S)
+        async with timeout(_SCENARIO_TIMEOUT_S):
+            while not condition():
+                context.journal.raise_if_failed()
+                await asyncio.sleep(_POLL_INTERVAL_S)
     except TimeoutError:
-        raise ClusterError(f"the demo waited {_SCENE_TIMEOUT_S:.0f} s in vain for {what}") from None
+        raise ClusterError(f"the demo waited {_SCENARIO_TIMEOUT_S:.0f} s in vain for {description}") from None
 
 
 class _SeatTool:
     """Reserves the seat immediately. A slow call then withholds its result until the release is recorded."""
 
-    def __init__(self, scene: Scene) -> None:
-        self._scene = scene
+    def __init__(self, context: ScenarioContext) -> None:
+        self._context = context
 
     async def reserve(self, run: ToolRun) -> str:
-        call = CALLS[run.call_id]
-        world = self._scene.world
-        journal = self._scene.journal
-        what = f"takes {call.seat}{'; its answer is held up' if call.tool_is_slow else ''}"
-        journal.tell(run.call_id, "tool", what, act=lambda: world.hold_seat(run.call_id, run.idempotency_key))
+        call = CALLS_BY_ID[run.call_id]
+        seat_map = self._context.seat_map
+        journal = self._context.journal
+        description = f"takes {call.seat}{'; its answer is held up' if call.tool_is_slow else ''}"
+        journal.record_action(
+            run.call_id, "tool", description, effect=lambda: seat_map.hold_seat(run.call_id, run.idempotency_key)
+        )
         if call.tool_is_slow:
-            await asyncio.sleep(SLOW_ANSWER_MS / 1000)
-            while world.seen_by(run.call_id).record is not ReservationState.RELEASED:
-                await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(SLOW_RESULT_DELAY_MS / 1000)
+            while seat_map.get_snapshot(run.call_id).record is not ReservationState.RELEASED:
+                await asyncio.sleep(_POLL_INTERVAL_S)
         return f"{call.seat} is yours"
 
 
 class _SeatUndo:
     """Frees the seat and cancels the call's idempotency key, so that no late request can reserve it again."""
 
-    def __init__(self, scene: Scene) -> None:
-        self._scene = scene
+    def __init__(self, context: ScenarioContext) -> None:
+        self._context = context
 
     async def free(self, run: CompensationRun) -> None:
-        world = self._scene.world
+        seat_map = self._context.seat_map
         key = run.call_idempotency_key
-        what = f"frees {CALLS[run.call_id].seat}"
-        self._scene.journal.tell(run.call_id, "compensator", what, act=lambda: world.free_seat(run.call_id, key))
+        description = f"frees {CALLS_BY_ID[run.call_id].seat}"
+        self._context.journal.record_action(
+            run.call_id, "compensator", description, effect=lambda: seat_map.free_seat(run.call_id, key)
+        )
 
 
 @asynccontextmanager
-async def _record_keeper(connection: Connection, scene: Scene) -> AsyncIterator[None]:
+async def _run_application(connection: Connection, context: ScenarioContext) -> AsyncIterator[None]:
     """Apply committed decisions to the application's records in a background task."""
 
-    async def keep() -> None:
+    async def apply_decisions() -> None:
         async for batch in connection.read({}):
-            for found in batch.decisions:
-                conclude(scene.journal, scene.world, found.decision)
+            for committed in batch.decisions:
+                apply_decision(context.journal, context.seat_map, committed.decision)
 
-    task = asyncio.ensure_future(keep())
+    task = asyncio.ensure_future(apply_decisions())
     try:
         yield
     finally:
@@ -126,16 +143,16 @@ async def _record_keeper(connection: Connection, scene: Scene) -> AsyncIterator[
         await asyncio.gather(task, return_exceptions=True)
 
 
-class _Telling:
+class _RecordingConnection:
     """A connection wrapper that records events and decisions in the scenario's journal.
 
     An event is recorded after it is appended, and a decision before any client acts on it. Both hold the same lock, so
     a decision never appears before its event.
     """
 
-    def __init__(self, connection: Connection, scene: Scene) -> None:
+    def __init__(self, connection: Connection, context: ScenarioContext) -> None:
         self._connection = connection
-        self._scene = scene
+        self._context = context
         self._lock = asyncio.Lock()
         self.prefix = connection.prefix
         self.partition_count = connection.partition_count
@@ -147,43 +164,47 @@ class _Telling:
 
     async def append(self, event: Event) -> Appended:
         async with self._lock:
-            at = await self._connection.append(event)
-            place = RecordPlace(at.topic.removeprefix(self.prefix), at.partition, at.offset)
-            who, what = _in_words(event)
-            self._scene.journal.tell(event.call_id, who, what, send=lambda: place)
-        return at
+            appended = await self._connection.append(event)
+            position = DemoRecordPosition(appended.topic.removeprefix(self.prefix), appended.partition, appended.offset)
+            actor, description = _describe_event(event)
+            self._context.journal.record_action(event.call_id, actor, description, send=lambda: position)
+        return appended
 
     def watch(self, call_id: str) -> Watch:
-        return _TellingWatch(self._connection.watch(call_id), self)
+        return _RecordingWatch(self._connection.watch(call_id), self)
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
         async for batch in self._connection.read(start):
-            for found in batch.decisions:
-                await self.tell(found)
+            for committed in batch.decisions:
+                await self.record_decision(committed)
             yield batch
 
-    async def tell(self, found: CommittedDecision) -> None:
+    async def record_decision(self, committed: CommittedDecision) -> None:
         async with self._lock:
-            self._scene.journal.tell_decision(found.decision, RecordPlace(DECISIONS, found.partition, found.offset))
+            self._context.journal.record_decision(
+                committed.decision, DemoRecordPosition(DECISIONS, committed.partition, committed.offset)
+            )
 
 
-class _TellingWatch(Watch):
-    def __init__(self, watch: Watch, telling: _Telling) -> None:
+class _RecordingWatch(Watch):
+    def __init__(self, watch: Watch, connection: _RecordingConnection) -> None:
         self._watch = watch
-        self._telling = telling
+        self._connection = connection
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._watch.__exit__(kind, error, at)
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._watch.__exit__(exc_type, error, traceback)
 
     async def next(self) -> CommittedDecision:
-        found = await self._watch.next()
-        await self._telling.tell(found)
-        return found
+        committed = await self._watch.next()
+        await self._connection.record_decision(committed)
+        return committed
 
 
-def _in_words(event: Event) -> tuple[str, str]:
+def _describe_event(event: Event) -> tuple[str, str]:
     """Return (actor, description) for an event."""
-    call = CALLS[event.call_id]
+    call = CALLS_BY_ID[event.call_id]
     if isinstance(event, ToolCall):
         return "planner", f"asks for {call.seat}, deadline {event.timeout_ms} ms"
     if isinstance(event, Timeout):
@@ -191,5 +212,5 @@ def _in_words(event: Event) -> tuple[str, str]:
     if isinstance(event, Compensation):
         return "compensator", f"answers {event.outcome} for epoch {event.epoch}"
     assert isinstance(event, Result)
-    said = "the late answer arrives:" if call.tool_is_slow else "answers"
-    return "tool", f"{said} {event.outcome} for epoch {event.epoch}"
+    action = "the late answer arrives:" if call.tool_is_slow else "answers"
+    return "tool", f"{action} {event.outcome} for epoch {event.epoch}"

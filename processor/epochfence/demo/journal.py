@@ -11,21 +11,21 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.demo.world import Sight, World
+from epochfence.demo.world import SeatMap, SeatSnapshot
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Verdict
 
-_LOOK_S = 0.2
+_POLL_INTERVAL_S = 0.2
 
 
-class Tone(Enum):
+class StepStyle(Enum):
     PLAIN = "plain"
     GOOD = "good"
     BAD = "bad"
 
 
-class RecordPlace(NamedTuple):
+class DemoRecordPosition(NamedTuple):
     """The position of a Kafka record. `topic` excludes the prefix."""
 
     topic: str
@@ -37,65 +37,72 @@ class RecordPlace(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SceneStep:
+class ScenarioStep:
     """One participant's action, and the state of the seat after it."""
 
-    at_ms: int
+    elapsed_ms: int
     call_id: str
-    who: str
-    what: str
-    place: RecordPlace | None
-    sight: Sight
-    tone: Tone
+    actor: str
+    description: str
+    position: DemoRecordPosition | None
+    snapshot: SeatSnapshot
+    style: StepStyle
 
 
-class SceneJournal:
+class ScenarioJournal:
     """Collects steps and passes each to `on_step`. `check_health` raises if the scenario cannot continue."""
 
     def __init__(
-        self, world: World, show: Callable[[SceneStep], None], check: Callable[[], None] = lambda: None
+        self,
+        seat_map: SeatMap,
+        on_step: Callable[[ScenarioStep], None],
+        check_health: Callable[[], None] = lambda: None,
     ) -> None:
-        self.steps: list[SceneStep] = []
-        self._world = world
-        self._show = show
-        self._check = check
-        self._began = time.monotonic()
+        self.steps: list[ScenarioStep] = []
+        self._seat_map = seat_map
+        self._on_step = on_step
+        self._check_health = check_health
+        self._started_s = time.monotonic()
         self._changed = threading.Condition()
-        self._decided: set[RecordPlace] = set()
+        self._recorded_decisions: set[DemoRecordPosition] = set()
         self._failure: EpochfenceError | None = None
 
-    def tell(
+    def record_action(
         self,
         call_id: str,
-        who: str,
-        what: str,
+        actor: str,
+        description: str,
         *,
-        act: Callable[[], None] = lambda: None,
-        send: Callable[[], RecordPlace] | None = None,
+        effect: Callable[[], None] = lambda: None,
+        send: Callable[[], DemoRecordPosition] | None = None,
     ) -> None:
         """Perform and record an action. `effect` changes the seat map, and `send` writes a Kafka record.
 
         Both run under the lock, so a response is never recorded before its request.
         """
         with self._changed:
-            act()
-            place = None if send is None else send()
-            self._add(call_id, who, what, place, Tone.PLAIN)
+            effect()
+            position = None if send is None else send()
+            self._add_step(call_id, actor, description, position, StepStyle.PLAIN)
 
-    def tell_decision(self, decision: Decision, place: RecordPlace) -> None:
+    def record_decision(self, decision: Decision, position: DemoRecordPosition) -> None:
         """Record a decision once, however many clients read it."""
         with self._changed:
-            if place not in self._decided:
-                self._decided.add(place)
-                tone = Tone.GOOD if decision.verdict in (Verdict.COMMIT, Verdict.REJECT) else Tone.PLAIN
-                self._add(decision.call_id, "processor", _in_words(decision), place, tone)
+            if position not in self._recorded_decisions:
+                self._recorded_decisions.add(position)
+                style = StepStyle.GOOD if decision.verdict in (Verdict.COMMIT, Verdict.REJECT) else StepStyle.PLAIN
+                self._add_step(decision.call_id, "processor", _describe_decision(decision), position, style)
 
-    def _add(self, call_id: str, who: str, what: str, place: RecordPlace | None, tone: Tone) -> None:
-        at_ms = int((time.monotonic() - self._began) * 1000)
-        sight = self._world.seen_by(call_id)
-        step = SceneStep(at_ms, call_id, who, what, place, sight, Tone.BAD if sight.is_ghost else tone)
+    def _add_step(
+        self, call_id: str, actor: str, description: str, position: DemoRecordPosition | None, style: StepStyle
+    ) -> None:
+        elapsed_ms = int((time.monotonic() - self._started_s) * 1000)
+        snapshot = self._seat_map.get_snapshot(call_id)
+        step = ScenarioStep(
+            elapsed_ms, call_id, actor, description, position, snapshot, StepStyle.BAD if snapshot.is_ghost else style
+        )
         self.steps.append(step)
-        self._show(step)
+        self._on_step(step)
         self._changed.notify_all()
 
     def fail(self, error: EpochfenceError) -> None:
@@ -104,29 +111,29 @@ class SceneJournal:
             self._failure = self._failure or error
             self._changed.notify_all()
 
-    def raise_if_over(self) -> None:
-        self._check()
+    def raise_if_failed(self) -> None:
+        self._check_health()
         if self._failure is not None:
             raise self._failure
 
-    def wait_until(self, seen: Callable[[], bool], what: str, timeout_s: float) -> None:
+    def wait_until(self, condition: Callable[[], bool], description: str, timeout_s: float) -> None:
         """Wait until `condition()` is true. Raises ClusterError after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
         with self._changed:
-            while not seen():
-                self.raise_if_over()
+            while not condition():
+                self.raise_if_failed()
                 if time.monotonic() > deadline:
-                    raise ClusterError(f"the demo waited {timeout_s:.0f} s in vain for {what}")
-                self._changed.wait(_LOOK_S)
+                    raise ClusterError(f"the demo waited {timeout_s:.0f} s in vain for {description}")
+                self._changed.wait(_POLL_INTERVAL_S)
 
 
-def _in_words(decision: Decision) -> str:
+def _describe_decision(decision: Decision) -> str:
     if decision.dispatch is not None:
         dispatch = decision.dispatch
         return f"{decision.verdict}: epoch {dispatch.epoch} is live, {dispatch.action} released"
     if decision.verdict is Verdict.COMMIT:
-        by = "compensation" if decision.committed_by is CommittedBy.COMPENSATION else "result"
-        return f"COMMIT of epoch {decision.committed_epoch}, by the {by}"
+        committed_by = "compensation" if decision.committed_by is CommittedBy.COMPENSATION else "result"
+        return f"COMMIT of epoch {decision.committed_epoch}, by the {committed_by}"
     reason = ""
     if decision.reason is not Reason.NONE:
         reason = f" {decision.reason}"

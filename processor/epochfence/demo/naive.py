@@ -14,9 +14,9 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
-from epochfence.demo.journal import RecordPlace, SceneJournal
-from epochfence.demo.story import CALLS, SLOW_ANSWER_MS, TOOL, DemoCall, write
-from epochfence.demo.world import ReservationState, World
+from epochfence.demo.journal import DemoRecordPosition, ScenarioJournal
+from epochfence.demo.story import CALLS_BY_ID, SLOW_RESULT_DELAY_MS, TOOL, DemoCall, write_reservation
+from epochfence.demo.world import ReservationState, SeatMap
 from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
@@ -28,19 +28,19 @@ from epochfence.settings import Settings
 from epochfence.wire.codec import EventDecoder, NoLookup, encode_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
-_TICK_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 @dataclass(frozen=True)
-class Scene:
+class ScenarioContext:
     """The state shared by a scenario's participants."""
 
     settings: Settings
     """Has a `topic_prefix` unique to this scenario."""
     bootstrap: str
     partition_count: int
-    world: World
-    journal: SceneJournal
+    seat_map: SeatMap
+    journal: ScenarioJournal
 
 
 class Participant:
@@ -48,68 +48,78 @@ class Participant:
 
     topics: tuple[str, ...] = ()
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, context: ScenarioContext) -> None:
         self._thread = threading.Thread(target=self._run, name=type(self).__name__, daemon=True)
-        self.scene = scene
-        self._stop_asked = threading.Event()
-        self._prefix = scene.settings.topic_prefix
-        self._producer: Producer = open_client(Producer, sender_config(scene.settings, scene.bootstrap))
-        self._events = {topic: EventDecoder(topic, NoLookup()) for topic in self.topics}
+        self.context = context
+        self._stop_requested = threading.Event()
+        self._prefix = context.settings.topic_prefix
+        self._producer: Producer = open_client(Producer, sender_config(context.settings, context.bootstrap))
+        self._decoders = {topic: EventDecoder(topic, NoLookup()) for topic in self.topics}
 
-    def handle(self, value: Any, place: RecordPlace) -> None:
+    def handle(self, event: Any, position: DemoRecordPosition) -> None:
         """Handle an event."""
 
     def tick(self) -> None:
         """Run time-based work. Called after every poll."""
 
-    def send(self, event: Event) -> RecordPlace:
+    def send(self, event: Event) -> DemoRecordPosition:
         """Produce an event, wait for the acknowledgement, and return its position."""
-        outcome: list[KafkaError | RecordPlace] = []
+        delivery_reports: list[KafkaError | DemoRecordPosition] = []
 
-        def delivered(error: KafkaError | None, message: Message) -> None:
-            outcome.append(error or RecordPlace(topic, message.partition() or 0, message.offset() or 0))
+        def on_delivery(error: KafkaError | None, message: Message) -> None:
+            delivery_reports.append(error or DemoRecordPosition(topic, message.partition() or 0, message.offset() or 0))
 
         topic = TOPIC_OF_EVENT[type(event)]
         self._producer.produce(
-            topic_name(self._prefix, topic), key=event.call_id, value=encode_event(event), on_delivery=delivered
+            topic_name(self._prefix, topic), key=event.call_id, value=encode_event(event), on_delivery=on_delivery
         )
         self._producer.flush(ANSWER_TIMEOUT_S)
-        answer = outcome[0] if outcome else None
-        if isinstance(answer, RecordPlace):
-            return answer
-        what = f"write to {topic_name(self._prefix, topic)}"
-        raise as_person_reads(what, answer) if answer is not None else no_answer(what, "it was not acknowledged")
+        report = delivery_reports[0] if delivery_reports else None
+        if isinstance(report, DemoRecordPosition):
+            return report
+        operation = f"write to {topic_name(self._prefix, topic)}"
+        raise (
+            as_person_reads(operation, report)
+            if report is not None
+            else no_answer(operation, "it was not acknowledged")
+        )
 
     def start(self) -> None:
         self._thread.start()
 
-    def ask_to_leave(self) -> None:
-        self._stop_asked.set()
+    def request_stop(self) -> None:
+        self._stop_requested.set()
 
-    def wait_until_left(self) -> None:
+    def join(self) -> None:
         if self._thread.is_alive():
             self._thread.join()
 
     def _run(self) -> None:
         try:
-            self._read()
+            self._consume()
         except EpochfenceError as error:
-            self.scene.journal.fail(error)
+            self.context.journal.fail(error)
 
-    def _read(self) -> None:
-        consumer = open_client(Consumer, reader_config(self.scene.settings, self.scene.bootstrap))
+    def _consume(self) -> None:
+        consumer = open_client(Consumer, reader_config(self.context.settings, self.context.bootstrap))
         try:
-            names = {topic_name(self._prefix, topic): topic for topic in self.topics}
-            consumer.assign([TopicPartition(name, n, 0) for name in names for n in range(self.scene.partition_count)])
-            while not self._stop_asked.is_set():
-                message = consumer.poll(_TICK_S)
+            topics_by_name = {topic_name(self._prefix, topic): topic for topic in self.topics}
+            consumer.assign(
+                [
+                    TopicPartition(name, partition, 0)
+                    for name in topics_by_name
+                    for partition in range(self.context.partition_count)
+                ]
+            )
+            while not self._stop_requested.is_set():
+                message = consumer.poll(_POLL_INTERVAL_S)
                 if message is not None:
-                    self._take(message, names[message.topic() or ""] if message.topic() else "")
+                    self._handle_message(message, topics_by_name[message.topic() or ""] if message.topic() else "")
                 self.tick()
         finally:
             consumer.close()
 
-    def _take(self, message: Message, topic: str) -> None:
+    def _handle_message(self, message: Message, topic: str) -> None:
         if message.error() is not None:
             fault = None
             if not is_end_of_partition(message):
@@ -117,8 +127,8 @@ class Participant:
             if fault is not None:
                 raise fault
             return
-        place = RecordPlace(topic, message.partition() or 0, message.offset() or 0)
-        self.handle(self._events[topic](message.key(), message.value()), place)
+        position = DemoRecordPosition(topic, message.partition() or 0, message.offset() or 0)
+        self.handle(self._decoders[topic](message.key(), message.value()), position)
 
 
 def now_ms() -> int:
@@ -130,12 +140,12 @@ class NaivePlanner(Participant):
 
     topics = ("tool-calls", "results")
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: ScenarioContext) -> None:
+        super().__init__(context)
         self._deadlines: dict[str, tuple[float, int]] = {}
         """call_id -> (deadline in monotonic seconds, offset of the ToolCall), for each open call."""
 
-    def ask(self, call: DemoCall) -> None:
+    def request_seat(self, call: DemoCall) -> None:
         event = ToolCall(
             event_id=_new_id(),
             call_id=call.call_id,
@@ -150,22 +160,22 @@ class NaivePlanner(Participant):
             source="planner",
             occurred_at_ms=now_ms(),
         )
-        what = f"asks for {call.seat}, deadline {call.deadline_ms} ms"
-        self.scene.journal.tell(call.call_id, "planner", what, send=lambda: self.send(event))
+        description = f"asks for {call.seat}, deadline {call.deadline_ms} ms"
+        self.context.journal.record_action(call.call_id, "planner", description, send=lambda: self.send(event))
 
-    def handle(self, value: Event, place: RecordPlace) -> None:
-        if isinstance(value, ToolCall):
-            self._deadlines[value.call_id] = (time.monotonic() + value.timeout_ms / 1000, place.offset)
+    def handle(self, event: Event, position: DemoRecordPosition) -> None:
+        if isinstance(event, ToolCall):
+            self._deadlines[event.call_id] = (time.monotonic() + event.timeout_ms / 1000, position.offset)
         else:
-            self._deadlines.pop(value.call_id, None)
+            self._deadlines.pop(event.call_id, None)
 
     def tick(self) -> None:
         for call_id, (deadline, offset) in list(self._deadlines.items()):
             if time.monotonic() >= deadline:
                 del self._deadlines[call_id]
                 event = Timeout(_new_id(), call_id, None, offset, Cause.DEADLINE, "planner", now_ms())
-                what = "deadline is over: asks to compensate"
-                self.scene.journal.tell(call_id, "planner", what, send=partial(self.send, event))
+                description = "deadline is over: asks to compensate"
+                self.context.journal.record_action(call_id, "planner", description, send=partial(self.send, event))
 
 
 class NaiveTool(Participant):
@@ -173,37 +183,42 @@ class NaiveTool(Participant):
 
     topics = ("tool-calls",)
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
-        self._under_way: list[tuple[float, Result]] = []
+    def __init__(self, context: ScenarioContext) -> None:
+        super().__init__(context)
+        self._delayed_results: list[tuple[float, Result]] = []
 
-    def handle(self, value: ToolCall, place: RecordPlace) -> None:
-        call = CALLS[value.call_id]
-        world = self.scene.world
+    def handle(self, event: ToolCall, position: DemoRecordPosition) -> None:
+        call = CALLS_BY_ID[event.call_id]
+        seat_map = self.context.seat_map
         event_id = _new_id()
-        answer = Result(
+        result = Result(
             event_id=event_id,
             call_id=call.call_id,
             epoch=None,
-            incarnation=place.offset,
+            incarnation=position.offset,
             execution_id=event_id,
             outcome=Outcome.SUCCESS,
             payload=f"{call.seat} is yours".encode(),
             source="tool",
             occurred_at_ms=now_ms(),
         )
-        key = f"{call.call_id}@{place.offset}"
-        what = f"takes {call.seat}; its answer is held up"
-        self.scene.journal.tell(call.call_id, "tool", what, act=lambda: world.hold_seat(call.call_id, key))
-        self._under_way.append((time.monotonic() + SLOW_ANSWER_MS / 1000, answer))
+        key = f"{call.call_id}@{position.offset}"
+        description = f"takes {call.seat}; its answer is held up"
+        self.context.journal.record_action(
+            call.call_id, "tool", description, effect=lambda: seat_map.hold_seat(call.call_id, key)
+        )
+        self._delayed_results.append((time.monotonic() + SLOW_RESULT_DELAY_MS / 1000, result))
 
     def tick(self) -> None:
-        for waiting in list(self._under_way):
-            due, answer = waiting
-            if time.monotonic() >= due and self.scene.world.seen_by(answer.call_id).record is ReservationState.RELEASED:
-                self._under_way.remove(waiting)
-                what = "the late answer arrives: SUCCESS"
-                self.scene.journal.tell(answer.call_id, "tool", what, send=partial(self.send, answer))
+        for delayed in list(self._delayed_results):
+            due_s, result = delayed
+            if (
+                time.monotonic() >= due_s
+                and self.context.seat_map.get_snapshot(result.call_id).record is ReservationState.RELEASED
+            ):
+                self._delayed_results.remove(delayed)
+                description = "the late answer arrives: SUCCESS"
+                self.context.journal.record_action(result.call_id, "tool", description, send=partial(self.send, result))
 
 
 class NaiveCompensator(Participant):
@@ -211,26 +226,30 @@ class NaiveCompensator(Participant):
 
     topics = ("timeouts",)
 
-    def handle(self, value: Timeout, place: RecordPlace) -> None:
-        assert value.incarnation is not None, "the naive planner tells it"
-        world = self.scene.world
-        call_id = value.call_id
+    def handle(self, event: Timeout, position: DemoRecordPosition) -> None:
+        assert event.incarnation is not None, "the naive planner tells it"
+        seat_map = self.context.seat_map
+        call_id = event.call_id
         # The incarnation is the offset of the ToolCall, so this is the key that the tool used.
-        key = f"{call_id}@{value.incarnation}"
-        answer = Compensation(
+        key = f"{call_id}@{event.incarnation}"
+        compensation = Compensation(
             event_id=_new_id(),
             call_id=call_id,
             epoch=None,
-            incarnation=value.incarnation,
+            incarnation=event.incarnation,
             execution_id=_new_id(),
             outcome=Outcome.OK,
             payload=None,
             source="compensator",
             occurred_at_ms=now_ms(),
         )
-        what = f"frees {CALLS[call_id].seat}, answers OK"
-        self.scene.journal.tell(
-            call_id, "compensator", what, act=lambda: world.free_seat(call_id, key), send=lambda: self.send(answer)
+        description = f"frees {CALLS_BY_ID[call_id].seat}, answers OK"
+        self.context.journal.record_action(
+            call_id,
+            "compensator",
+            description,
+            effect=lambda: seat_map.free_seat(call_id, key),
+            send=lambda: self.send(compensation),
         )
 
 
@@ -239,9 +258,9 @@ class NaiveApplication(Participant):
 
     topics = ("results", "compensations")
 
-    def handle(self, value: Any, place: RecordPlace) -> None:
-        record = ReservationState.HELD if isinstance(value, Result) else ReservationState.RELEASED
-        write(self.scene.journal, self.scene.world, value.call_id, record)
+    def handle(self, event: Any, position: DemoRecordPosition) -> None:
+        record = ReservationState.HELD if isinstance(event, Result) else ReservationState.RELEASED
+        write_reservation(self.context.journal, self.context.seat_map, event.call_id, record)
 
 
 def _new_id() -> str:

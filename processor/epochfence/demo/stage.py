@@ -10,16 +10,16 @@ from typing import Any
 
 from epochfence.settings import Settings
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_LOOK_S = 0.05
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_POLL_INTERVAL_S = 0.05
 
 
 class Interrupted(KeyboardInterrupt):
     """The demo received a stop signal."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(number)
-        self.number = number
+    def __init__(self, signum: int) -> None:
+        super().__init__(signum)
+        self.signum = signum
 
 
 @contextmanager
@@ -30,47 +30,49 @@ def interruptible() -> Iterator[None]:
     bounded.
     """
 
-    def first(number: int, frame: FrameType | None) -> None:
-        for each in _SIGNALS:
-            signal.signal(each, signal.SIG_IGN)
-        raise Interrupted(number)
+    def on_first_signal(signum: int, frame: FrameType | None) -> None:
+        for stop_signal in _STOP_SIGNALS:
+            signal.signal(stop_signal, signal.SIG_IGN)
+        raise Interrupted(signum)
 
-    before = {number: signal.signal(number, first) for number in _SIGNALS}
+    previous_handlers = {signum: signal.signal(signum, on_first_signal) for signum in _STOP_SIGNALS}
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
 
 
-def act(acts: Coroutine[Any, Any, None]) -> None:
+def run_interruptibly(coroutine: Coroutine[Any, Any, None]) -> None:
     """Like `asyncio.run`, for use inside `interruptible`. A signal cancels the coroutine and is re-raised afterwards.
 
     Raising Interrupted straight from the handler could interrupt the event loop's own code and lose a callback, which
     would hang the cleanup. asyncio would also log the exception a second time.
     """
-    struck: list[int] = []
-    before = {number: signal.signal(number, lambda number, _: struck.append(number)) for number in _SIGNALS}
+    received_signals: list[int] = []
+    previous_handlers = {
+        signum: signal.signal(signum, lambda signum, _: received_signals.append(signum)) for signum in _STOP_SIGNALS
+    }
     try:
-        asyncio.run(_unless(struck, acts))
+        asyncio.run(_cancel_on_signal(received_signals, coroutine))
     except asyncio.CancelledError:
-        if not struck:
+        if not received_signals:
             raise
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-    if struck:
-        signal.raise_signal(struck[0])
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
+    if received_signals:
+        signal.raise_signal(received_signals[0])
 
 
-async def _unless(struck: list[int], acts: Coroutine[Any, Any, None]) -> None:
-    task = asyncio.ensure_future(acts)
-    while not struck and not task.done():
-        await asyncio.wait([task], timeout=_LOOK_S)
-    if struck:
+async def _cancel_on_signal(received_signals: list[int], coroutine: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.ensure_future(coroutine)
+    while not received_signals and not task.done():
+        await asyncio.wait([task], timeout=_POLL_INTERVAL_S)
+    if received_signals:
         task.cancel()
     await task
 
 
-def own_prefix(settings: Settings) -> str:
+def create_topic_prefix(settings: Settings) -> str:
     return f"{settings.topic_prefix}demo-{uuid.uuid4().hex[:6]}."

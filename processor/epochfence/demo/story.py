@@ -7,14 +7,14 @@ The naive scenario calls `write_reservation` for every result or compensation. T
 from collections.abc import Callable
 from typing import NamedTuple
 
-from epochfence.demo.journal import SceneJournal
-from epochfence.demo.world import ReservationState, World
+from epochfence.demo.journal import ScenarioJournal
+from epochfence.demo.world import ReservationState, SeatMap
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verdict
 
 DEADLINE_MS = 800
 _QUICK_CALL_DEADLINE_MS = 30_000
-SLOW_ANSWER_MS = 1_600
+SLOW_RESULT_DELAY_MS = 1_600
 """The minimum delay of the slow tool's result.
 
 The tool also waits until the seat's release is recorded, so the result is late on any machine. Nothing else is staged.
@@ -33,30 +33,32 @@ class DemoCall(NamedTuple):
         return DEADLINE_MS if self.tool_is_slow else _QUICK_CALL_DEADLINE_MS
 
 
-IN_TIME = DemoCall("6", "seat 11", tool_is_slow=False)
-LATE = DemoCall("7", "seat 12", tool_is_slow=True)
-CALLS = {call.call_id: call for call in (IN_TIME, LATE)}
+ON_TIME_CALL = DemoCall("6", "seat 11", tool_is_slow=False)
+LATE_CALL = DemoCall("7", "seat 12", tool_is_slow=True)
+CALLS_BY_ID = {call.call_id: call for call in (ON_TIME_CALL, LATE_CALL)}
 
 
-def conclude(journal: SceneJournal, world: World, decision: Decision) -> None:
+def apply_decision(journal: ScenarioJournal, seat_map: SeatMap, decision: Decision) -> None:
     if decision.verdict is Verdict.COMMIT:
         by_result = decision.committed_by is CommittedBy.RESULT
-        held = by_result and decision.committed_outcome is Outcome.SUCCESS
-        write(journal, world, decision.call_id, ReservationState.HELD if held else ReservationState.RELEASED)
+        is_held = by_result and decision.committed_outcome is Outcome.SUCCESS
+        write_reservation(
+            journal, seat_map, decision.call_id, ReservationState.HELD if is_held else ReservationState.RELEASED
+        )
     elif decision.verdict is Verdict.REJECT and decision.event is EventType.RESULT:
-        journal.tell(decision.call_id, "application", "writes nothing: a rejection commits nothing")
+        journal.record_action(decision.call_id, "application", "writes nothing: a rejection commits nothing")
 
 
-def write(journal: SceneJournal, world: World, call_id: str, record: ReservationState) -> None:
-    ghost = world.seen_by(call_id)._replace(record=record).is_ghost
-    what = f"writes {record}{': a ghost write' if ghost else ''}"
-    journal.tell(call_id, "application", what, act=lambda: world.write_record(call_id, record))
+def write_reservation(journal: ScenarioJournal, seat_map: SeatMap, call_id: str, record: ReservationState) -> None:
+    is_ghost = seat_map.get_snapshot(call_id)._replace(record=record).is_ghost
+    description = f"writes {record}{': a ghost write' if is_ghost else ''}"
+    journal.record_action(call_id, "application", description, effect=lambda: seat_map.write_record(call_id, record))
 
 
-def writes(journal: SceneJournal, call_id: str, times: int) -> Callable[[], bool]:
+def make_step_condition(journal: ScenarioJournal, call_id: str, min_steps: int) -> Callable[[], bool]:
     """Return a predicate that is true once the application has recorded `min_steps` steps for the call."""
 
-    def seen() -> bool:
-        return sum(step.who == "application" and step.call_id == call_id for step in journal.steps) >= times
+    def is_met() -> bool:
+        return sum(step.actor == "application" and step.call_id == call_id for step in journal.steps) >= min_steps
 
-    return seen
+    return is_met

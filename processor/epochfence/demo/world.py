@@ -13,7 +13,7 @@ class ReservationState(StrEnum):
     RELEASED = "RELEASED"
 
 
-class Sight(NamedTuple):
+class SeatSnapshot(NamedTuple):
     """The actual state of a call's seat, alongside the application's record of it."""
 
     seat_is_held: bool
@@ -25,31 +25,31 @@ class Sight(NamedTuple):
         return self.record is ReservationState.HELD and not self.seat_is_held
 
 
-class World:
+class SeatMap:
     """A thread-safe store with one seat per call."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._held: set[str] = set()
-        self._cancelled: set[str] = set()
+        self._held_call_ids: set[str] = set()
+        self._cancelled_keys: set[str] = set()
         self._records: dict[str, ReservationState] = {}
 
     def hold_seat(self, call_id: str, key: str) -> None:
         """Reserve the seat, unless the idempotency key was cancelled."""
         with self._lock:
-            if key not in self._cancelled:
-                self._held.add(call_id)
+            if key not in self._cancelled_keys:
+                self._held_call_ids.add(call_id)
 
     def free_seat(self, call_id: str, key: str) -> None:
         """Free the seat and cancel the idempotency key, so that a late request cannot reserve it again."""
         with self._lock:
-            self._cancelled.add(key)
-            self._held.discard(call_id)
+            self._cancelled_keys.add(key)
+            self._held_call_ids.discard(call_id)
 
     def write_record(self, call_id: str, record: ReservationState) -> None:
         with self._lock:
             self._records[call_id] = record
 
-    def seen_by(self, call_id: str) -> Sight:
+    def get_snapshot(self, call_id: str) -> SeatSnapshot:
         with self._lock:
-            return Sight(call_id in self._held, self._records.get(call_id, ReservationState.NOTHING))
+            return SeatSnapshot(call_id in self._held_call_ids, self._records.get(call_id, ReservationState.NOTHING))

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from epochfence.demo.stage import Interrupted, act, interruptible
+from epochfence.demo.stage import Interrupted, interruptible, run_interruptibly
 
 
 def test_a_signal_between_two_lines_of_the_event_loop_costs_nobody_what_he_waits_for() -> None:
@@ -29,7 +29,7 @@ def test_a_signal_between_two_lines_of_the_event_loop_costs_nobody_what_he_waits
 
     before = signal.getsignal(signal.SIGTERM)
     with pytest.raises(Interrupted) as interrupted, interruptible():
-        act(scene())
+        run_interruptibly(scene())
     assert interrupted.value.number == signal.SIGTERM
     assert way_back == ["to its end"]
     assert signal.getsignal(signal.SIGTERM) is before
@@ -41,6 +41,6 @@ def test_a_run_without_an_interruption_keeps_its_own_ending() -> None:
         raise FileNotFoundError
 
     with interruptible():
-        act(asyncio.sleep(0))
+        run_interruptibly(asyncio.sleep(0))
         with pytest.raises(FileNotFoundError):
-            act(fails())
+            run_interruptibly(fails())
