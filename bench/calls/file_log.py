@@ -49,7 +49,7 @@ def fill(path: Path, calls: int) -> None:
         decider.decide(
             [
                 _said(Result(f"r{one}", one, 1, taken.offset, f"e{one}", Outcome.SUCCESS, b"y" * 64, "bench", now_ms))
-                for one, taken in zip(call_ids, opened.taken, strict=True)
+                for one, taken in zip(call_ids, opened.acks, strict=True)
             ]
         )
     decider.close()

@@ -42,7 +42,7 @@ def fill(path: Path, calls: int) -> None:
     for start in range(0, calls, _AT_ONCE):
         numbers, now_ms = range(start, min(calls, start + _AT_ONCE)), time.time_ns() // 1_000_000
         opening = [_call(number, now_ms) for number in numbers]
-        places = decider.decide(list(map(_said, opening))).taken
+        places = decider.decide(list(map(_said, opening))).acks
         rests = (_rest(*one, now_ms) for one in zip(numbers, opening, (at.offset for at in places), strict=True))
         decider.decide([_said(event) for rest in rests for event in rest])
     decider.close()

@@ -43,12 +43,12 @@ def fill(path: Path, days: int, each_day: int) -> None:
     now_ms, ahead_ms = wall_clock_ms() - days * _DAY_MS - _DAY_MS // 2, wall_clock_ms() - decider.since_boot_ms()
     with mock.patch.multiple(decider, wall_clock_ms=lambda: now_ms, since_boot_ms=lambda: now_ms - ahead_ms):
         log = decider.Decider(path, Settings().topic_prefix, Parameters(UNTIL_ARCHIVED_MS), None)
-        [owed] = log.decide([_said(_call("owed", now_ms))]).taken
+        [owed] = log.decide([_said(_call("owed", now_ms))]).acks
         log.decide([_said(Timeout(new_id(), "owed", 1, owed.offset, Cause.DEADLINE, "bench", now_ms))])
         for day in range(days):
             for start in range(0, each_day, _AT_ONCE):
                 call_ids = [f"{day}/{number}" for number in range(start, min(each_day, start + _AT_ONCE))]
-                opened = log.decide([_said(_call(one, now_ms)) for one in call_ids]).taken
+                opened = log.decide([_said(_call(one, now_ms)) for one in call_ids]).acks
                 log.decide([_said(_result(one, at.offset, now_ms)) for one, at in zip(call_ids, opened, strict=True)])
             now_ms += _DAY_MS
         log.close()

@@ -18,7 +18,7 @@ from bench.harness.processes import ROOT, cpu_s_of, family
 from bench.harness.report import cell
 from epochfence import __version__
 from epochfence.broker.java import find_java
-from epochfence.engine.hot_path import hot_path
+from epochfence.engine.hot_path import get_hot_path_mode
 
 _POM = ROOT / "bench" / "processor" / "kafka-streams" / "pom.xml"
 _SAMPLE_S = 0.5
@@ -62,7 +62,7 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
 
 def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so rates and times are left out") -> str:
     """The sentence that stands under a table."""
-    facts = [__version__, hot_path(), f"{os.cpu_count()} cores ({_processor()})", *versions]
+    facts = [__version__, get_hot_path_mode(), f"{os.cpu_count()} cores ({_processor()})", *versions]
     facts.append(f"other load {statistics.mean(busy_shares):.0%}")
     if not was_quiet(busy_shares):
         facts.append(if_busy)

@@ -85,11 +85,11 @@ def profile(parts: list[list[Fetched]], *, fused: bool) -> Profile:
             for record in part[first : first + _BATCH]:
                 task.merge.offer(*record)
             for input in range(len(INPUT_TOPICS)):
-                task.merge.reached_end(input)
+                task.merge.mark_end(input)
             task.decide(_BATCH, START_MS, sink)
             if batch % _BATCHES_IN_A_TRANSACTION == 0 or first + _BATCH >= len(part):
                 task.seal(START_MS, sink)
-                fell_back += task.committed().fell_back
+                fell_back += task.on_commit().fallback_count
     return Profile(time.thread_time() - began_s, sink.decisions, fell_back)
 
 

@@ -24,7 +24,7 @@ from epochfence import __version__
 from epochfence.agents import Fence
 from epochfence.clients import Connection, connect
 from epochfence.clients.ledgers import Ledgers
-from epochfence.engine.hot_path import hot_path
+from epochfence.engine.hot_path import get_hot_path_mode
 
 _SAMPLES = 5
 _CALLS_OF_A_REPLY = 20
@@ -153,4 +153,4 @@ def section(rounds: int, few: bool) -> str:
     with broker() as (bootstrap, directory):
         counts = measure(bootstrap, directory, few)
     rows: list[list[Cell]] = [[name, *(own[name] for own in counts.values())] for name in counts[WITH_IDS]]
-    return f"{table(['count', *counts], rows)}\nCounted with epochfence {__version__}, hot path {hot_path()}."
+    return f"{table(['count', *counts], rows)}\nCounted with epochfence {__version__}, hot path {get_hot_path_mode()}."

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 from epochfence.engine.process import worker
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.log.kafka.options import group_offsets_config
 from epochfence.settings import load_settings
@@ -98,7 +98,7 @@ def test_a_partition_joins_only_with_a_pending_offset(
         monkeypatch.setattr(worker, "Consumer", scenario.consumer_class())
         monkeypatch.setattr(worker, "Producer", scenario.producer_class())
         monkeypatch.setattr(worker, "_MAX_IDLE_PARTITIONS", idle_partitions)
-        monkeypatch.setattr("epochfence.engine.kafka.fetching.STANDSTILL_S", 60.0)  # the scenario's waits are none
+        monkeypatch.setattr("epochfence.engine.kafka.fetching.PROCESS_STALL_S", 60.0)  # the scenario's waits are none
         scenario.send(0)
         deadline = time.monotonic() + 90
 
@@ -107,7 +107,12 @@ def test_a_partition_joins_only_with_a_pending_offset(
             return bool(scenario.commits) and scenario.stable_offset(10) == 1
 
         worker.Worker(
-            settings, bootstrap, "main-0", lambda line: None, has_exact_offsets, Metrics(Health("main-0", settings))
+            settings,
+            bootstrap,
+            "main-0",
+            lambda line: None,
+            has_exact_offsets,
+            Metrics(WorkerHealth("main-0", settings)),
         ).run()
         assert [partitions for partitions, _ in scenario.commits] == transactions
         assert scenario.commits[-1][1] is None, "the next owner must wait"

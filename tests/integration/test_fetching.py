@@ -59,7 +59,7 @@ class Fetching:
 
     def go_on(self) -> None:
         self.fetcher.fetch({0: self.task}, 0.02, lambda: False)
-        self.fetcher.look_at_ends(self.task)
+        self.fetcher.check_ends(self.task)
 
     def go_on_for(self, seconds: float) -> None:
         until_s = time.monotonic() + seconds
@@ -73,16 +73,18 @@ class Fetching:
             self.go_on()
 
     def until_at_end(self) -> None:
-        self.until(lambda: all(self.task.merge.is_at_end(number) for number in range(len(INPUT_TOPICS))))
+        self.until(lambda: all(self.task.merge.is_drained(number) for number in range(len(INPUT_TOPICS))))
 
     def until_at_end_of(self, results: int) -> None:
         """Until so many records wait, and all ends are known."""
-        self.until(lambda: self.task.merge.buffered(RESULTS)[0] >= results and not self.task.merge.waiting_for())
+        self.until(
+            lambda: self.task.merge.get_buffer_size(RESULTS)[0] >= results and not self.task.merge.get_blocking_inputs()
+        )
 
 
 @pytest.fixture
 def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
-    monkeypatch.setattr(fetching, "_STALL_S", STALL_S)
+    monkeypatch.setattr(fetching, "_FETCH_STALL_S", STALL_S)
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply()
         yield sandbox
@@ -113,13 +115,13 @@ def test_records_that_do_not_come_though_their_input_was_at_its_end_are_said_lou
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, others_read_it: bool, error: type[Exception], says: str
 ) -> None:
     if not others_read_it:
-        monkeypatch.setattr(fetching, "can_be_read", lambda *place: False)
+        monkeypatch.setattr(fetching, "probe_readable", lambda *place: False)
     fetch = Fetching(_Deaf, sandbox)
     fetch.until_at_end()
     sandbox.send_nothing(3)
     with pytest.raises(error, match=says):
         fetch.go_on_for(30)
-    assert fetch.task.merge.buffered(RESULTS) == (0, 0)
+    assert fetch.task.merge.get_buffer_size(RESULTS) == (0, 0)
     fetch.consumer.close()
 
 
@@ -154,7 +156,7 @@ def test_a_damaged_fetch_is_read_again_and_an_unreadable_record_is_never_skipped
 ) -> None:
     sandbox.send_nothing(500)
     if not is_readable:
-        monkeypatch.setattr(fetching, "can_be_read", lambda *place: False)
+        monkeypatch.setattr(fetching, "probe_readable", lambda *place: False)
     fetch = Fetching(_Damaging, sandbox)
     if is_readable:
         fetch.until_at_end_of(500)
@@ -190,17 +192,17 @@ def test_after_a_pause_a_timeout_waits_for_a_slow_input_that_had_a_record_waitin
     fetch = Fetching(kind, sandbox)
     merge, slow = fetch.task.merge, [TopicPartition(sandbox.prefix + "results", 0)]
     taken = []
-    fetch.until(lambda: merge.buffered(RESULTS)[0] == 1 and not merge.waiting_for())
-    fetch.until(lambda: merge.has_end(RESULTS) or kind is _Untold)
+    fetch.until(lambda: merge.get_buffer_size(RESULTS)[0] == 1 and not merge.get_blocking_inputs())
+    fetch.until(lambda: merge.is_end_marked(RESULTS) or kind is _Untold)
     fetch.consumer.pause(slow)  # as if it had another leader, which answers later
-    time.sleep(fetching.STANDSTILL_S + 0.05)
+    time.sleep(fetching.PROCESS_STALL_S + 0.05)
     sandbox.send_nothing(1)
     sandbox.send_nothing(1, to="timeouts")
     fetch.go_on()
-    fetch.until(lambda: merge.position(TIMEOUTS) == 1 and not merge.waiting_for())
+    fetch.until(lambda: merge.get_position(TIMEOUTS) == 1 and not merge.get_blocking_inputs())
 
     def decides() -> list[int]:
-        taken.extend(record.input for record in merge.take(10))
+        taken.extend(record.input_index for record in merge.take(10))
         return taken
 
     decides()
@@ -221,8 +223,8 @@ def test_a_pause_in_the_wait_for_an_open_transaction_does_not_make_the_wait_last
     held.begin_transaction()
     held.produce(sandbox.prefix + "results", b"later", b"7", 0)
     assert held.flush(30) == 0
-    fetch.until(lambda: fetch.task.merge.waiting_for() == [RESULTS])
-    time.sleep(fetching.STANDSTILL_S + 0.05)
+    fetch.until(lambda: fetch.task.merge.get_blocking_inputs() == [RESULTS])
+    time.sleep(fetching.PROCESS_STALL_S + 0.05)
     fetch.go_on()
     fetch.until_at_end()
     held.abort_transaction(30)

@@ -4,7 +4,7 @@ import pytest
 from confluent_kafka import Consumer
 
 from epochfence.engine.process import worker
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.errors import ClusterError
 from epochfence.log.kafka import reconnect
@@ -88,7 +88,7 @@ def test_a_repair_fails_while_its_partitions_are_on_their_way(sandbox, settings,
 def test_a_worker_fails_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found = []
     monkeypatch.setattr(worker, "Consumer", late_consumer(sandbox, found, fails=True))
-    metrics = Metrics(Health("main-0", settings))
+    metrics = Metrics(WorkerHealth("main-0", settings))
     with pytest.raises(ClusterError, match="before the first poll"):
         worker.Worker(settings, sandbox.bootstrap, "main-0", print, lambda: False, metrics).run()
     assert found == [0]

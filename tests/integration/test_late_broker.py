@@ -116,7 +116,7 @@ def test_a_new_user_is_known_when_the_settings_file_is_there(topics, tmp_path):
 
 
 def test_temporary_topics_are_gone_from_every_broker_afterwards(topics):
-    with temporary_processor.topics(topics.settings, topics.bootstrap, keep=False, progress=pytest.fail):
+    with temporary_processor.temporary_topics(topics.settings, topics.bootstrap, keep=False, progress=pytest.fail):
         assert late_retention(topics, "results") == "-1"
     assert late_retention(topics, "results") is None
 
@@ -132,7 +132,7 @@ def test_an_interrupt_leaves_no_temporary_topic_that_a_broker_has_not_heard_of(t
     late = topics.bootstrap.split(",")[LATE - 1]
     with (
         pytest.raises(KeyboardInterrupt),
-        temporary_processor.topics(topics.settings, late, keep=False, progress=pytest.fail),
+        temporary_processor.temporary_topics(topics.settings, late, keep=False, progress=pytest.fail),
     ):
         pass
     topics.make("later")  # the brokers hear of changes in their order

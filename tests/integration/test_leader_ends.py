@@ -2,8 +2,8 @@
 
 import time
 
-from epochfence.engine.kafka.leader_ends import VALID_S, LeaderEnds
-from epochfence.engine.timeout_gate import RESULTS, InputEnd
+from epochfence.engine.kafka.leader_ends import WATERMARK_TTL_S, LeaderEndPoller
+from epochfence.engine.timeout_gate import RESULTS_INDEX, InputEnd
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -15,13 +15,13 @@ def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_othe
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply().send_nothing(3)
         config = admin_config(load_settings(), sandbox.bootstrap)
-        leaders = LeaderEnds(config, tuple(prefix + name for name in INPUT_TOPICS))
+        leaders = LeaderEndPoller(config, tuple(prefix + name for name in INPUT_TOPICS))
 
         def end_of(partition):
-            return leaders.confirm(partition, {RESULTS: InputEnd(1, 1)})[RESULTS]
+            return leaders.confirm(partition, {RESULTS_INDEX: InputEnd(1, 1)})[RESULTS_INDEX]
 
         assigned_s = time.monotonic()
-        leaders.follow([0, 1], assigned_s)  # partition 1 does not exist
+        leaders.set_partitions([0, 1], assigned_s)  # partition 1 does not exist
         leaders.start()
         try:
             until(lambda: end_of(0).high_watermark == 3, "the leader has answered")
@@ -31,4 +31,4 @@ def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_othe
         finally:
             leaders.stop()
             leaders.join()
-        assert end_of(1) == InputEnd(1, 1, assigned_s + VALID_S)
+        assert end_of(1) == InputEnd(1, 1, assigned_s + WATERMARK_TTL_S)

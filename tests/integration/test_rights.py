@@ -42,10 +42,10 @@ from epochfence.clients import (
     connect,
 )
 from epochfence.clients.call_ids import mint
-from epochfence.engine.process.acl_wait import work
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.acl_wait import run_worker
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.preflight import refuse_unfit_topics
+from epochfence.engine.process.preflight import run_preflight
 from epochfence.errors import AccessError
 from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
 from epochfence.log.kafka.open_transactions import TransactionWitness
@@ -390,12 +390,12 @@ def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
 
 
 def begin_to_decide(settings: Settings) -> None:
-    refuse_unfit_topics(settings, find_cluster(settings))
+    run_preflight(settings, find_cluster(settings))
 
 
 def take_over_a_slot(settings: Settings) -> None:
-    metrics = Metrics(Health("main-0", settings))
-    work(settings, find_cluster(settings), "main-0", print, lambda: False, metrics, has_worked=False)
+    metrics = Metrics(WorkerHealth("main-0", settings))
+    run_worker(settings, find_cluster(settings), "main-0", print, lambda: False, metrics, is_restart=False)
 
 
 def slots(operation: str) -> Right:

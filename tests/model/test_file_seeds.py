@@ -24,5 +24,5 @@ def test_seeded_runs_on_a_file_hold_every_property(first: int) -> None:
 
 
 def test_a_processor_that_takes_nothing_back_when_the_disk_is_full_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FilePartition, "undo", FilePartition._clear)
+    monkeypatch.setattr(FilePartition, "abort", FilePartition._clear)
     assert any(run_seed(seed, SeededFileCluster).problems for seed in range(FULL_DISK_SEED, SEEDS))

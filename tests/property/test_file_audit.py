@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
-from epochfence.engine.file.table import table_row
+from epochfence.engine.file.table import parse_table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file import database
 from epochfence.log.file.database import LogFile
@@ -30,7 +30,7 @@ def as_file(archive: MemoryArchive, path: Path) -> FileSource:
             log.append(name.removeprefix(PREFIX), 0, [tuple(record) for record in archive.topics[name]])  # type: ignore[misc]
         for _, timestamp_ms, key, value in archive.topics[TABLE]:
             assert key is not None
-            rows, gone = ([table_row(key, value, decoder)], []) if value is not None else ([], [key])
+            rows, gone = ([parse_table_row(key, value, decoder)], []) if value is not None else ([], [key])
             log.write_table(0, timestamp_ms, rows, gone)
     return FileSource(path)
 

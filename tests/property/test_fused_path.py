@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from epochfence.audit.export_reading import ExportSource
-from epochfence.engine.closed_calls_on_disk import is_late
-from epochfence.engine.fused.calls import CASES
-from epochfence.engine.fused.path import KNOWN_RULES
-from epochfence.engine.fused.reading import Reader, UnusualError
-from epochfence.engine.fused.rows import closing_time_ms
-from epochfence.engine.process.health import Health
+from epochfence.engine.closed_calls_on_disk import has_lingering_effect
+from epochfence.engine.fused.calls import TEMPLATES
+from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS
+from epochfence.engine.fused.reading import AvroReader, UnusualError
+from epochfence.engine.fused.rows import peek_closed_at_ms
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol import ledgers
@@ -86,7 +86,7 @@ def told(events: list[Event], parameters: Parameters | None = None, **options: o
 
 
 def test_the_fused_path_knows_the_newest_rules() -> None:
-    assert RULES_VERSION in KNOWN_RULES, "compare engine/fused with the new rules, then add their version"
+    assert RULES_VERSION in SUPPORTED_RULES_VERSIONS, "compare engine/fused with the new rules, then add their version"
 
 
 @pytest.mark.parametrize("name", STORIES)
@@ -100,14 +100,14 @@ def test_each_event_that_falls_back_is_counted_once() -> None:
     both.decide(arrived(call()), 5)
     both.abort()
     both.commit()
-    metrics = Metrics(Health("main-0", Settings.model_construct()))
+    metrics = Metrics(WorkerHealth("main-0", Settings.model_construct()))
     for committed in both.committed:
-        metrics.committed(0, committed)
-    assert "epochfence_fallback_events_total 2.0" in metrics.exposition("")[0].decode().splitlines()
+        metrics.on_commit(0, committed)
+    assert "epochfence_fallback_events_total 2.0" in metrics.render("")[0].decode().splitlines()
 
 
 def test_older_rules_are_left_to_the_fold() -> None:
-    for version in set(range(1, RULES_VERSION)) - set(KNOWN_RULES):
+    for version in set(range(1, RULES_VERSION)) - set(SUPPORTED_RULES_VERSIONS):
         assert told([*STORIES["in time"], *STORIES["a ledger"]], Parameters(rules_version=version)).fell_back == 10
 
 
@@ -210,11 +210,11 @@ def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:
         said = archive.topics[at.topic][at.offset]
         both.decide(Arrived(NAMES.index(at.topic), said.key, said.value), said.timestamp_ms)
         both.commit()
-    metrics = Metrics(Health("main-0", Settings.model_construct()))
+    metrics = Metrics(WorkerHealth("main-0", Settings.model_construct()))
     for committed in both.committed:
-        metrics.committed(0, committed)
+        metrics.on_commit(0, committed)
     ends = Counter(map(doubt_end_of, archive.decisions()))
-    lines = metrics.exposition("")[0].decode().splitlines()
+    lines = metrics.render("")[0].decode().splitlines()
     for how in DoubtEnd:
         assert ends[how] > 0
         assert f'epochfence_doubts_ended_total{{how="{how}"}} {ends[how]}.0' in lines
@@ -222,8 +222,8 @@ def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:
 
 def test_a_length_outside_of_the_value_is_not_followed() -> None:
     for value in (b"\x01a", b"\x04a"):
-        reader = Reader()
-        reader.begin(value, 0)
+        reader = AvroReader()
+        reader.reset(value, 0)
         with pytest.raises(UnusualError):
             reader.skip_bytes()
 
@@ -239,7 +239,7 @@ def test_random_and_damaged_events() -> None:
             met[answer.said if answer else None] += 1
             met[decision.verdict, decision.reason, decision.dispatch is not None, decision.orphaned_effect] += 1
     assert all(met[said] for said in ledgers.LedgerVerdict)
-    assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in CASES)
+    assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in TEMPLATES)
 
 
 @pytest.mark.rotating(one_in=4)
@@ -389,7 +389,7 @@ def test_while_the_registry_is_down_a_known_id_is_decided_and_a_new_one_waits() 
     both.decide(second, 5)
     for side in (both.fused, both.folded):
         side.task.merge.offer(answer.input, 5, 0, answer.key, answer.value)
-        side.task.merge.reached_end(answer.input)
+        side.task.merge.mark_end(answer.input)
         assert (side.task.decide(1, 0, side), str(side.task.blocked_by)) == (0, "the registry is down")
     registry.is_down = False
     for side in (both.fused, both.folded):
@@ -433,13 +433,17 @@ def closed(*events: Event, **changes: object) -> CallRecord:
 
 
 def assert_row_is_read_as_by_the_decoder(key: bytes, value: bytes) -> int | None:
-    closed_at_ms = closing_time_ms(Reader(), key, value)
+    closed_at_ms = peek_closed_at_ms(AvroReader(), key, value)
     if closed_at_ms is not None:
         try:
             record = OUTPUTS.record(value)
         except DecodeError as error:
             raise AssertionError(f"a row that does not decode was accepted: {error}") from None
-        assert (record.call_id.encode(), record.closed_at_ms, is_late(record)) == (key, closed_at_ms, False)
+        assert (record.call_id.encode(), record.closed_at_ms, has_lingering_effect(record)) == (
+            key,
+            closed_at_ms,
+            False,
+        )
     return closed_at_ms
 
 

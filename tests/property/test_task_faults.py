@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.audit.verify import prove
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.engine.process.assignment import table_transactions
+from epochfence.engine.process.assignment import split_table_rewrite
 from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
@@ -54,9 +54,9 @@ class Life:
 
     def start(self) -> PartitionTask:
         decoders, stored = event_decoders(NoLookup()), self.stored()
-        recovered = Recovery(0, self.log, FACTS, self.parameters, decoders, OUTPUTS, (0,) * 4, stored=stored).run()
+        recovered = Recovery(0, self.log, FACTS, self.parameters, decoders, OUTPUTS, (0,) * 4, store=stored).run()
         if recovered.rewrite is not None:
-            for transaction in table_transactions(recovered.rewrite):
+            for transaction in split_table_rewrite(recovered.rewrite):
                 for key, value in transaction:
                     self.log.table(0, key, value)
                 self.log.commit()
@@ -80,7 +80,7 @@ class Life:
         for number, (topic, start) in enumerate(zip(FACTS.input_topics, self.task.next_offsets, strict=True)):
             for record in self.log.read(topic, start, self.log.ends[topic]):
                 self.task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
-            self.task.merge.reached_end(number)
+            self.task.merge.mark_end(number)
 
     def step(self) -> bool:
         decided = self.task.decide(self.rng.randint(1, 40), self.now_ms(), self.log)
@@ -90,7 +90,7 @@ class Life:
         if fate < 0.7 or decided == 0:
             self.seal()
             self.log.commit()
-            self.task.committed()
+            self.task.on_commit()
         elif fate < 0.8:
             self.abort()
         elif fate < 0.9:
@@ -110,7 +110,7 @@ class Life:
         if self.rng.random() < 0.5:
             self.seal()
         self.log.abort()
-        self.task.undo()
+        self.task.abort()
         self.offer_all()
 
     def lose_table(self) -> None:
@@ -138,7 +138,7 @@ class Life:
             pass
         self.task.seal(LATE_MS, self.log)
         self.log.commit()
-        self.task.committed()
+        self.task.on_commit()
 
 
 @pytest.mark.rotating(one_in=4)
@@ -175,10 +175,10 @@ def test_closed_calls_in_a_store_are_those_of_the_log(seed: int) -> None:
     live = {key: value for key, value in table.items() if value is not None}
     kept = {key[5:]: value for key, value in store.values.items() if key[4:5] in b"oc"}
     assert kept == live
-    assert life.task.calls == sum(not is_ledger_row(key) for key in live)
+    assert life.task.call_count == sum(not is_ledger_row(key) for key in live)
     oldest_ms = min((int.from_bytes(key[5:13], "big") for key in store.values if key[4:5] == b"t"), default=LATE_MS)
     assert oldest_ms >= life.task.stream_time_ms - life.parameters.retention_ms
-    assert {record.call_id for record in life.task.records} == {
+    assert {record.call_id for record in life.task.unfinished_records} == {
         key[5:].decode() for key in store.values if key[4:5] == b"o"
     }
 

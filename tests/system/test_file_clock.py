@@ -65,7 +65,7 @@ class Machine:
         said = EventToAppend(
             self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encode_record(event, PREFIX)
         )
-        (decided,) = self.decider.decide([said]).decided
+        (decided,) = self.decider.decide([said]).decisions
         return self._decoder.decision(decided.value)
 
     def call(self, call_id: str = "7", **fields: Any) -> Decision:
@@ -78,7 +78,7 @@ class Machine:
         assert answered.verdict is Verdict.COMMIT
 
     def overdue(self) -> list[bytes]:
-        return [said.key for said in self.decider.overdue()]
+        return [said.key for said in self.decider.poll_timeouts()]
 
 
 def beside(call_id: str) -> Iterator[str]:

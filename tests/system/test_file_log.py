@@ -15,7 +15,7 @@ import pytest
 
 from epochfence.clients import Committed, Permit, Planner, Unknown, blocking, connect
 from epochfence.clients.function_runner import ToolRun
-from epochfence.engine.file.run import decide_until_stopped
+from epochfence.engine.file.run import run_in_foreground
 from epochfence.errors import LogError, MisplacedError, UsageError
 from epochfence.log import choice
 from epochfence.log.file import paths, starting
@@ -383,7 +383,7 @@ def test_a_processor_that_cannot_say_that_it_is_ready_leaves_nothing_behind(fold
         raise BrokenPipeError
 
     with pytest.raises(BrokenPipeError):
-        decide_until_stopped(path, Settings(), announce, lambda: False)
+        run_in_foreground(path, Settings(), announce, lambda: False)
     assert [one.name for one in folder.iterdir()] == ["agent.epochfence"]
 
 

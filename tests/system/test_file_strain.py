@@ -16,7 +16,7 @@ from epochfence.clients import Committed, Decisions, Planner, Unknown, connect
 from epochfence.clients.connections.file import FileConnection
 from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file import server
-from epochfence.engine.file.run import decide_until_stopped
+from epochfence.engine.file.run import run_in_foreground
 from epochfence.log.file.paths import open_socket, reach
 from epochfence.log.file.starting import processor_at
 from epochfence.protocol.vocabulary import Verdict
@@ -139,10 +139,10 @@ def test_a_log_in_a_folder_that_may_only_be_read_is_audited(folder: Path, monkey
 @pytest.fixture
 def served(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A log whose processor runs in a thread of this process, and hangs up on who leaves more than 50 kB unread."""
-    monkeypatch.setattr(server, "_UNREAD_MOST_BYTES", 50_000)
+    monkeypatch.setattr(server, "_MAX_SEND_BUFFER_BYTES", 50_000)
     path, ready, stops = folder / "agent.epochfence", threading.Event(), threading.Event()
     arguments = (path, Settings(), lambda line: ready.set(), stops.is_set)
-    thread = threading.Thread(target=decide_until_stopped, args=arguments)
+    thread = threading.Thread(target=run_in_foreground, args=arguments)
     thread.start()
     assert ready.wait(60)
     yield path

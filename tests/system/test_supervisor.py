@@ -118,10 +118,10 @@ def test_a_worker_starts_again_after_a_cluster_was_gone_for_days(monkeypatch: py
             self.poll = lambda: 3
 
     monkeypatch.setattr(subprocess, "Popen", Ended)
-    child, now_s, starts = supervisor._Child("a", ENDS), 0.0, 0
+    child, now_s, starts = supervisor._WorkerProcess("a", ENDS), 0.0, 0
     while starts < 2_000:
         now_s += 4.0
-        starts += child.tend(now_s) == 3
+        starts += child.poll(now_s) == 3
     assert now_s <= 2 * 2_000 * 4.0, "the wait did not grow beyond its limit"
 
 
@@ -134,9 +134,9 @@ def test_a_machine_that_can_start_no_process_for_a_moment_ends_no_processor(monk
         return start(*arguments, **options)
 
     monkeypatch.setattr(subprocess, "Popen", refused)
-    child, now_s = supervisor._Child("a", ENDS), 0.0
+    child, now_s = supervisor._WorkerProcess("a", ENDS), 0.0
     while child.process is None:
-        child.tend(now_s := now_s + 1.0)
+        child.poll(now_s := now_s + 1.0)
     assert child.process.wait(30) == 3
     assert refusals == []
-    assert child.tend(now_s) == 3
+    assert child.poll(now_s) == 3

@@ -116,7 +116,7 @@ class Recorder:
             self._ends[one.topic] += 1
             self._task.merge.offer(INPUT_TOPICS.index(one.topic), times[at], at[1], one.key, one.value)
         for number in range(len(INPUT_TOPICS)):
-            self._task.merge.reached_end(number)
+            self._task.merge.mark_end(number)
         while self._task.decide(100, self._now_ms, self):
             pass
         self._seal(arrived, times)
@@ -131,7 +131,7 @@ class Recorder:
     def passed_over(self, topic: str, to_offset: int) -> "Recorder":
         """A person's repair: what the topic had before `to_offset` is gone and will not be decided."""
         self._now_ms += STEP_MS
-        self._task.pass_over(INPUT_TOPICS.index(topic), to_offset, self._now_ms, self)
+        self._task.skip_deleted_inputs(INPUT_TOPICS.index(topic), to_offset, self._now_ms, self)
         self._ends[topic] = to_offset
         self._seal({}, {})
         return self
@@ -165,7 +165,7 @@ class Recorder:
                 "table": [self._entry(key, value) for key, value in self._table if key != CHECKPOINT_KEY],
             }
         )
-        self._task.committed()
+        self._task.on_commit()
         self._values, self._table = [], []
 
     def _record(

@@ -25,7 +25,7 @@ from typer.main import get_group
 from epochfence import __version__
 from epochfence.cli._options import ConfigFile, LogFile
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
-from epochfence.engine.hot_path import hot_path
+from epochfence.engine.hot_path import get_hot_path_mode
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
@@ -221,7 +221,7 @@ app = typer.Typer(
 
 def _print_version(requested: bool) -> None:
     if requested:
-        typer.echo(f"epochfence {__version__} (hot path {hot_path()})")
+        typer.echo(f"epochfence {__version__} (hot path {get_hot_path_mode()})")
         raise typer.Exit()
 
 

@@ -12,8 +12,8 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
-from epochfence.engine.process.preflight import refuse_unfit_topics
-from epochfence.engine.process.supervisor import StopFlag, supervise, tell_parent, worker_command
+from epochfence.engine.process.preflight import run_preflight
+from epochfence.engine.process.supervisor import StopFlag, build_worker_command, report_to_parent, supervise
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.log.kafka.elections import despite_an_election
 from epochfence.logger import configure_logs
@@ -70,13 +70,13 @@ def run(
     address = find_log(settings)
     should_stop = StopFlag(is_child=is_child)
     if is_file(address):
-        from epochfence.engine.file.run import decide_until_stopped
+        from epochfence.engine.file.run import run_in_foreground
 
         spare_the_collector()
-        decide_until_stopped(path_of(address), settings, _print_and_flush, should_stop)
+        run_in_foreground(path_of(address), settings, _print_and_flush, should_stop)
         return
     if worker is None:
-        despite_an_election(lambda: refuse_unfit_topics(settings, address), settings, address)
+        despite_an_election(lambda: run_preflight(settings, address), settings, address)
         slots = [f"{settings.slot}-{index}" for index in range(workers)]
         worker_args = ["--slot", settings.slot, "--bootstrap-servers", address, "--prefix", settings.topic_prefix]
         if metrics_address is not None:
@@ -85,26 +85,26 @@ def run(
             worker_args += ["--several"]
         exit_code = supervise(
             slots,
-            lambda worker_slot: worker_command([*worker_args, "--worker", worker_slot.rpartition("-")[2]]),
+            lambda worker_slot: build_worker_command([*worker_args, "--worker", worker_slot.rpartition("-")[2]]),
             should_stop,
         )
         sys.exit(exit_code)
-    from epochfence.engine.process.acl_wait import work
-    from epochfence.engine.process.status_server import served
+    from epochfence.engine.process.acl_wait import run_worker
+    from epochfence.engine.process.status_server import serve_worker_status
 
     spare_the_collector()
     worker_slot = f"{settings.slot}-{worker}"
-    with served(settings, address, worker_slot, worker) as metrics:
-        report_status = tell_parent if has_siblings else None
-        work(
+    with serve_worker_status(settings, address, worker_slot, worker) as metrics:
+        report_status = report_to_parent if has_siblings else None
+        run_worker(
             settings,
             address,
             worker_slot,
             _print_and_flush,
             should_stop,
             metrics,
-            has_worked=is_restart,
-            tell=report_status,
+            is_restart=is_restart,
+            report_status=report_status,
         )
 
 

@@ -24,7 +24,7 @@ from epochfence.demo.stage import run_interruptibly
 from epochfence.demo.story import LATE_CALL, ON_TIME_CALL, make_step_condition
 from epochfence.demo.verdict import DemoEvidence
 from epochfence.demo.world import SeatMap, SeatSnapshot
-from epochfence.engine.process.temporary_processor import Processor
+from epochfence.engine.process.temporary_processor import TemporaryProcessor
 from epochfence.log.topics import load_topic_specs
 from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings
@@ -55,10 +55,10 @@ def run_naive_scenario(settings: Settings, bootstrap: str, on_step: StepCallback
 
 
 def run_fenced_scenario(
-    settings: Settings, bootstrap: str, processor: Processor, on_step: StepCallback
+    settings: Settings, bootstrap: str, processor: TemporaryProcessor, on_step: StepCallback
 ) -> FencedScenarioResult:
     """Run the on-time call, then the late call, with clients that act only on committed decisions."""
-    context = _create_context(settings, bootstrap, on_step, processor.raise_if_gone)
+    context = _create_context(settings, bootstrap, on_step, processor.raise_if_exited)
     run_interruptibly(run_fenced_calls(context))
     return FencedScenarioResult(
         context.seat_map.get_snapshot(ON_TIME_CALL.call_id), context.seat_map.get_snapshot(LATE_CALL.call_id)

@@ -17,7 +17,7 @@ from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartit
 from epochfence.demo.journal import DemoRecordPosition, ScenarioJournal
 from epochfence.demo.story import CALLS_BY_ID, SLOW_RESULT_DELAY_MS, TOOL, DemoCall, write_reservation
 from epochfence.demo.world import ReservationState, SeatMap
-from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
+from epochfence.engine.kafka.consumer_errors import classify_fetch_error, is_end_of_partition
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
 from epochfence.log.kafka.options import open_client, reader_config, sender_config
@@ -123,7 +123,7 @@ class Participant:
         if message.error() is not None:
             fault = None
             if not is_end_of_partition(message):
-                fault = fetch_fault(message)
+                fault = classify_fetch_error(message)
             if fault is not None:
                 raise fault
             return

@@ -16,7 +16,7 @@ from epochfence.demo.acts import collect_evidence, run_fenced_scenario, run_naiv
 from epochfence.demo.journal import ScenarioStep, StepStyle
 from epochfence.demo.stage import create_topic_prefix, interruptible
 from epochfence.demo.verdict import DemoCheck, DemoEvidence, format_seat
-from epochfence.engine.process.temporary_processor import Processor, topics
+from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
 from epochfence.settings import Settings
 
 WIDTH = 100
@@ -103,9 +103,9 @@ def _run_scenarios(settings: Settings, cluster: ProvidedCluster, keep: bool, pri
     printer.print_line(f"cluster  {cluster.how}, at {bootstrap}")
     printer.print_line(f"topics   {prefix}*, {'kept' if keep else 'deleted at the end'}")
     with (
-        topics(naive_settings, bootstrap, keep=keep, progress=printer.print_progress),
-        topics(fenced_settings, bootstrap, keep=keep, progress=printer.print_progress),
-        Processor(fenced_settings, bootstrap, "demo") as processor,
+        temporary_topics(naive_settings, bootstrap, keep=keep, progress=printer.print_progress),
+        temporary_topics(fenced_settings, bootstrap, keep=keep, progress=printer.print_progress),
+        TemporaryProcessor(fenced_settings, bootstrap, "demo") as processor,
     ):
         printer.print_heading(
             "1. Last writer wins", "Each client acts on a request at once. The application writes the last message."

@@ -8,7 +8,7 @@ is cleared and refilled from the topic.
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
-from epochfence.engine.table_writing import Change, changes_of, rows_of
+from epochfence.engine.table_writing import KeyValueRow, iter_table_rows, to_changed_calls
 from epochfence.errors import StoreError
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
@@ -17,7 +17,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
-_FILL_RECORDS: Final = 5_000
+_FILL_BATCH_SIZE: Final = 5_000
 
 
 class KeyValueStore(Protocol):
@@ -26,13 +26,13 @@ class KeyValueStore(Protocol):
     def get(self, key: bytes) -> bytes | None:
         """Return the value, or None if the key is missing."""
 
-    def write(self, changes: list[Change]) -> None:
+    def write(self, changes: list[KeyValueRow]) -> None:
         """Write the changes atomically. The last change to a key wins."""
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs in [start, end) in key order."""
 
-    def remove(self, start: bytes, end: bytes) -> None:
+    def delete_range(self, start: bytes, end: bytes) -> None:
         """Delete the keys in [start, end)."""
 
 
@@ -40,13 +40,13 @@ class ClosedStore(ClosedCalls, Protocol):
     """Transactional storage for a partition's closed calls: a MemoryTable or a TableStore. Not thread-safe."""
 
     @property
-    def closed_calls(self) -> int:
+    def closed_count(self) -> int:
         """The number of closed calls, excluding ledgers."""
 
-    def late_calls(self) -> Iterator[CallRecord]:
+    def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist. Raises DecodeError."""
 
-    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
+    def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:
         """Stage a transaction's changes.
 
         `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
@@ -55,23 +55,23 @@ class ClosedStore(ClosedCalls, Protocol):
     def commit(self) -> None:
         """Apply the staged changes once the log has committed."""
 
-    def undo(self) -> None:
+    def abort(self) -> None:
         """Drop the staged changes."""
 
 
 class TableStore(ClosedStore, Protocol):
     """A persistent store, which also holds the open calls: a StoredTable or a FileTable."""
 
-    def checkpoint(self) -> Checkpoint | None:
+    def read_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint that the store has reached, if any. Raises DecodeError."""
 
-    def open_calls(self) -> Iterator[CallRecord]:
+    def iter_open_calls(self) -> Iterator[CallRecord]:
         """Yield the calls that are not closed. Raises DecodeError."""
 
     def clear(self) -> None:
         """Empty the store."""
 
-    def fill(self, rows: Iterable[Change]) -> None:
+    def fill(self, rows: Iterable[KeyValueRow]) -> None:
         """Replace the contents with these `epoch-table` rows, applied in order."""
 
 
@@ -86,182 +86,184 @@ class StoredTable:
     - `s`: the number of closed calls (eight bytes), then the checkpoint
     """
 
-    def __init__(self, number: int, store: KeyValueStore, decoder: OutputDecoder) -> None:
+    def __init__(self, partition: int, store: KeyValueStore, decoder: OutputDecoder) -> None:
         self._store = store
         self._decoder = decoder
-        self._all = number.to_bytes(4, "big")
-        self._open = self._all + b"o"
-        self._closed = self._all + b"c"
-        self._late = self._all + b"l"
-        self._times = self._all + b"t"
-        self._standing = self._all + b"s"
-        self._staged: list[Change] = []
-        self._recalled: set[str] = set()
+        self._prefix = partition.to_bytes(4, "big")
+        self._open_prefix = self._prefix + b"o"
+        self._closed_prefix = self._prefix + b"c"
+        self._lingering_prefix = self._prefix + b"l"
+        self._expiry_prefix = self._prefix + b"t"
+        self._state_key = self._prefix + b"s"
+        self._staged: list[KeyValueRow] = []
+        self._loaded_ids: set[str] = set()
         """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
-        self._recalled_late: set[bytes] = set()
-        self._recalled_times: dict[bytes, bytes] = {}
+        self._loaded_lingering: set[bytes] = set()
+        self._ledger_expiry_keys: dict[bytes, bytes] = {}
         """The expiry index key of each ledger read since the last commit."""
         self._oldest_ms = 0
         """A lower bound on all closing times, where expiry scans start."""
-        standing = store.get(self._standing)
-        self._closed_calls = 0 if standing is None else int.from_bytes(standing[:8], "big")
-        self._staged_closed = 0
+        state = store.get(self._state_key)
+        self._closed_count = 0 if state is None else int.from_bytes(state[:8], "big")
+        self._closed_delta = 0
 
     @property
-    def closed_calls(self) -> int:
-        return self._closed_calls
+    def closed_count(self) -> int:
+        return self._closed_count
 
-    def checkpoint(self) -> Checkpoint | None:
-        standing = self._store.get(self._standing)
-        return None if standing is None else self._decoder.checkpoint(standing[8:])
+    def read_checkpoint(self) -> Checkpoint | None:
+        state = self._store.get(self._state_key)
+        return None if state is None else self._decoder.checkpoint(state[8:])
 
-    def open_calls(self) -> Iterator[CallRecord]:
-        for _, value in self._store.scan(self._open, _after(self._open)):
+    def iter_open_calls(self) -> Iterator[CallRecord]:
+        for _, value in self._store.scan(self._open_prefix, _get_prefix_end(self._open_prefix)):
             yield self._decoder.record(value)
 
-    def late_calls(self) -> Iterator[CallRecord]:
-        for key, _ in self._store.scan(self._late, _after(self._late)):
-            value = self._store.get(self._closed + key[len(self._late) :])
-            if value is not None and is_late(record := self._decoder.record(value)):
+    def iter_lingering_calls(self) -> Iterator[CallRecord]:
+        for key, _ in self._store.scan(self._lingering_prefix, _get_prefix_end(self._lingering_prefix)):
+            value = self._store.get(self._closed_prefix + key[len(self._lingering_prefix) :])
+            if value is not None and has_lingering_effect(record := self._decoder.record(value)):
                 yield record
 
     def clear(self) -> None:
-        self._store.remove(self._all, _after(self._all))
-        self._closed_calls = 0
-        self.undo()
+        self._store.delete_range(self._prefix, _get_prefix_end(self._prefix))
+        self._closed_count = 0
+        self.abort()
 
-    def fill(self, rows: Iterable[Change]) -> None:
+    def fill(self, rows: Iterable[KeyValueRow]) -> None:
         self.clear()
-        standing: bytes | None = None
+        checkpoint_bytes: bytes | None = None
         for key, value in rows:
             if key == CHECKPOINT_KEY:
-                standing = value
+                checkpoint_bytes = value
             elif value is None:
-                self._take_away(key)
+                self._stage_delete(key)
             else:
-                self._put_row(key, value)
-            if len(self._staged) >= _FILL_RECORDS:
-                self._write()
-        self._write()
+                self._stage_row(key, value)
+            if len(self._staged) >= _FILL_BATCH_SIZE:
+                self._flush()
+        self._flush()
         # Starting at \1 skips the ledgers.
-        self._closed_calls = sum(1 for _ in self._store.scan(self._closed + b"\1", _after(self._closed)))
-        if standing is not None:
-            self._stand_at(self._closed_calls, standing)
-            self._write()
+        self._closed_count = sum(
+            1 for _ in self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
+        )
+        if checkpoint_bytes is not None:
+            self._stage_state(self._closed_count, checkpoint_bytes)
+            self._flush()
 
-    def _put_row(self, key: bytes, value: bytes) -> None:
+    def _stage_row(self, key: bytes, value: bytes) -> None:
         try:
-            self._put(self._decoder.record(value), key, value)
+            self._stage_record(self._decoder.record(value), key, value)
         except DecodeError:
             # A later row may replace this one. If none does, `iter_open_calls` raises the error.
-            self._staged += ((self._open + key, value), (self._closed + key, None))
+            self._staged += ((self._open_prefix + key, value), (self._closed_prefix + key, None))
 
     def recall(self, call_id: str) -> CallRecord | None:
-        value = self._store.get(self._closed + call_id.encode())
+        value = self._store.get(self._closed_prefix + call_id.encode())
         if value is None:
             return None
         try:
             record = self._decoder.record(value)
         except DecodeError as error:
             # Deleting the checkpoint makes the next startup refill the store.
-            self._store.remove(self._standing, _after(self._standing))
+            self._store.delete_range(self._state_key, _get_prefix_end(self._state_key))
             raise StoreError(f"the store has no valid record of a call: {error}. The next start fills it") from None
         if is_ledger_key(call_id):
             key = call_id.encode()
-            self._recalled_times[key] = self._times + _sortable(record.closed_at_ms or 0) + key
+            self._ledger_expiry_keys[key] = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms or 0) + key
             return record
-        self._recalled.add(call_id)
-        if is_late(record):
-            self._recalled_late.add(call_id.encode())
+        self._loaded_ids.add(call_id)
+        if has_lingering_effect(record):
+            self._loaded_lingering.add(call_id.encode())
         return record
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) pairs, oldest first, and stage the deletion of their index entries."""
-        found: list[tuple[int, str]] = []
+        expired: list[tuple[int, str]] = []
         if before_ms <= self._oldest_ms:
-            return found
-        start, at = self._times + _sortable(self._oldest_ms), len(self._times)
+            return expired
+        start, prefix_len = self._expiry_prefix + _encode_sortable_time(self._oldest_ms), len(self._expiry_prefix)
         oldest_ms = before_ms
-        for key, _ in self._store.scan(start, _after(self._times)):
-            closed_at_ms = int.from_bytes(key[at : at + 8], "big")
+        for key, _ in self._store.scan(start, _get_prefix_end(self._expiry_prefix)):
+            closed_at_ms = int.from_bytes(key[prefix_len : prefix_len + 8], "big")
             if closed_at_ms >= before_ms:
                 oldest_ms = closed_at_ms
                 break
-            found.append((closed_at_ms, key[at + 8 :].decode()))
+            expired.append((closed_at_ms, key[prefix_len + 8 :].decode()))
             self._staged.append((key, None))
         self._oldest_ms = oldest_ms
-        return found
+        return expired
 
-    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
-        for record, (key, value) in zip(ended.changed.values(), rows[1:], strict=False):
+    def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:
+        for record, (key, value) in zip(table_changes.changed.values(), rows[1:], strict=False):
             assert value is not None
-            if key in self._recalled_times:
+            if key in self._ledger_expiry_keys:
                 # Delete the ledger's old index entry now, as it may not expire for years.
-                self._staged.append((self._recalled_times[key], None))
-            self._put(record, key, value)
+                self._staged.append((self._ledger_expiry_keys[key], None))
+            self._stage_record(record, key, value)
             if not is_ledger_key(record.call_id):
-                self._staged_closed += (record.closed_at_ms is not None) - (record.call_id in self._recalled)
-        for call_id in ended.forgotten:
-            self._take_away(call_id.encode())
-            self._staged_closed -= call_id in self._recalled
-        self._stand_at(self._closed_calls + self._staged_closed, rows[-1][1] or b"")
+                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._loaded_ids)
+        for call_id in table_changes.forgotten:
+            self._stage_delete(call_id.encode())
+            self._closed_delta -= call_id in self._loaded_ids
+        self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")
 
-    def _put(self, record: CallRecord, key: bytes, value: bytes) -> None:
+    def _stage_record(self, record: CallRecord, key: bytes, value: bytes) -> None:
         if record.closed_at_ms is None:
-            self._staged += ((self._open + key, value), (self._closed + key, None))
+            self._staged += ((self._open_prefix + key, value), (self._closed_prefix + key, None))
         else:
-            time = self._times + _sortable(record.closed_at_ms) + key
-            self._staged += ((self._open + key, None), (self._closed + key, value), (time, b""))
+            expiry_key = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms) + key
+            self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, value), (expiry_key, b""))
             # The bound may come from a ledger, whose closing time can be in the future.
             self._oldest_ms = min(self._oldest_ms, record.closed_at_ms)
-        if record.closed_at_ms is not None and is_late(record):
-            self._staged.append((self._late + key, b""))
-        elif key in self._recalled_late:
-            self._staged.append((self._late + key, None))
+        if record.closed_at_ms is not None and has_lingering_effect(record):
+            self._staged.append((self._lingering_prefix + key, b""))
+        elif key in self._loaded_lingering:
+            self._staged.append((self._lingering_prefix + key, None))
 
-    def _take_away(self, key: bytes) -> None:
-        self._staged += ((self._open + key, None), (self._closed + key, None))
-        if key in self._recalled_late:
-            self._staged.append((self._late + key, None))
+    def _stage_delete(self, key: bytes) -> None:
+        self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, None))
+        if key in self._loaded_lingering:
+            self._staged.append((self._lingering_prefix + key, None))
 
-    def _stand_at(self, closed_calls: int, checkpoint: bytes) -> None:
-        self._staged.append((self._standing, closed_calls.to_bytes(8, "big") + checkpoint))
+    def _stage_state(self, closed_count: int, checkpoint: bytes) -> None:
+        self._staged.append((self._state_key, closed_count.to_bytes(8, "big") + checkpoint))
 
     def commit(self) -> None:
-        self._write()
-        self._closed_calls += self._staged_closed
-        self._begin()
+        self._flush()
+        self._closed_count += self._closed_delta
+        self._reset_transaction()
 
-    def undo(self) -> None:
+    def abort(self) -> None:
         self._staged = []
         self._oldest_ms = 0
-        self._begin()
+        self._reset_transaction()
 
-    def _begin(self) -> None:
-        self._recalled, self._recalled_late, self._recalled_times = set(), set(), {}
-        self._staged_closed = 0
+    def _reset_transaction(self) -> None:
+        self._loaded_ids, self._loaded_lingering, self._ledger_expiry_keys = set(), set(), {}
+        self._closed_delta = 0
 
-    def _write(self) -> None:
+    def _flush(self) -> None:
         staged, self._staged = self._staged, []
         if staged:
             self._store.write(staged)
 
 
-def keep(table: ClosedStore, ended: TableChanges, checkpoint: Checkpoint) -> None:
+def write_to_store(table: ClosedStore, table_changes: TableChanges, checkpoint: Checkpoint) -> None:
     """Stage and commit changes that the log already contains. Used by recovery."""
-    table.stage(ended, list(rows_of(changes_of(ended), checkpoint)))
+    table.stage(table_changes, list(iter_table_rows(to_changed_calls(table_changes), checkpoint)))
     table.commit()
 
 
-def is_late(record: CallRecord) -> bool:
+def has_lingering_effect(record: CallRecord) -> bool:
     """Whether a closed call's side effect may still exist."""
     return record.may_stand or record.has_flagged_effect
 
 
-def _sortable(time_ms: int) -> bytes:
+def _encode_sortable_time(time_ms: int) -> bytes:
     return max(0, time_ms).to_bytes(8, "big")
 
 
-def _after(prefix: bytes) -> bytes:
+def _get_prefix_end(prefix: bytes) -> bytes:
     """Return the first key after all keys with this prefix."""
     return (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")

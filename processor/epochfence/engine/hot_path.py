@@ -12,5 +12,5 @@ def is_compiled() -> bool:
     return spec is not None and str(spec.origin).endswith(tuple(EXTENSION_SUFFIXES))
 
 
-def hot_path() -> str:
+def get_hot_path_mode() -> str:
     return "compiled" if is_compiled() else "interpreted"

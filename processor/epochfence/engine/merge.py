@@ -20,7 +20,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 _TIE_ORDER: Final = ("tool-calls", "results", "compensations", "timeouts")
 _RANK: Final = tuple(_TIE_ORDER.index(topic) for topic in INPUT_TOPICS)
 """The order of the inputs for equal timestamps, by their index in INPUT_TOPICS."""
-_INPUTS: Final = len(INPUT_TOPICS)
+_INPUT_COUNT: Final = len(INPUT_TOPICS)
 
 
 @mypyc_attr(acyclic=True)
@@ -28,28 +28,28 @@ _INPUTS: Final = len(INPUT_TOPICS)
 class InputRecord:
     """A fetched record. `input_index` is the index of its topic in INPUT_TOPICS."""
 
-    order: int
+    sort_key: int
     """The broker timestamp and the tie-breaking rank, packed into one integer."""
     timestamp_ms: int
-    input: int
+    input_index: int
     offset: int
     key: bytes | None
     value: bytes | None
     size: int
 
     def __init__(
-        self, order: int, timestamp_ms: int, input: int, offset: int, key: bytes | None, value: bytes | None
+        self, sort_key: int, timestamp_ms: int, input_index: int, offset: int, key: bytes | None, value: bytes | None
     ) -> None:
-        self.order = order
+        self.sort_key = sort_key
         self.timestamp_ms = timestamp_ms
-        self.input = input
+        self.input_index = input_index
         self.offset = offset
         self.key = key
         self.value = value
         self.size = (0 if key is None else len(key)) + (0 if value is None else len(value))
 
 
-class _Queue:
+class _InputQueue:
     """One input's buffered records. A list, because compiled code indexes it much faster than a deque."""
 
     def __init__(self, position: int) -> None:
@@ -60,17 +60,17 @@ class _Queue:
         self.is_at_end = False
         self.position = position
         self.held_from: int | None = None
-        self.free = 0
+        self.available = 0
         """How many leading records were not on hold when `take` started."""
         self.last_taken_ms = -1
 
-    def count_free(self) -> int:
+    def count_available(self) -> int:
         if self.held_from is None:
             return len(self.records)
         return bisect_left(self.records, self.held_from, key=attrgetter("offset"))
 
-    def next_order(self) -> int:
-        return self.records[self.taken].order
+    def peek_sort_key(self) -> int:
+        return self.records[self.taken].sort_key
 
 
 class Merge:
@@ -78,85 +78,87 @@ class Merge:
 
     def __init__(self, positions: Sequence[int]) -> None:
         """`positions` is the first offset to fetch for each input."""
-        self._queues = [_Queue(position) for position in positions]
+        self._queues = [_InputQueue(position) for position in positions]
 
-    def offer(self, input: int, timestamp_ms: int, offset: int, key: bytes | None, value: bytes | None) -> None:
+    def offer(self, input_index: int, timestamp_ms: int, offset: int, key: bytes | None, value: bytes | None) -> None:
         """Buffer a fetched record. This clears the input's end mark, as more may follow."""
-        record = InputRecord(timestamp_ms * _INPUTS + _RANK[input], timestamp_ms, input, offset, key, value)
-        queue = self._queues[input]
+        record = InputRecord(
+            timestamp_ms * _INPUT_COUNT + _RANK[input_index], timestamp_ms, input_index, offset, key, value
+        )
+        queue = self._queues[input_index]
         queue.records.append(record)
         queue.bytes += record.size
         queue.is_at_end = False
         queue.position = offset + 1
 
-    def position(self, input: int) -> int:
+    def get_position(self, input_index: int) -> int:
         """Return the offset after the newest offered record."""
-        return self._queues[input].position
+        return self._queues[input_index].position
 
     def has_records(self) -> bool:
         return any(queue.records for queue in self._queues)
 
-    def has_free_records(self) -> bool:
+    def has_available_records(self) -> bool:
         """Whether any buffered record is not on hold."""
-        return any(queue.count_free() for queue in self._queues)
+        return any(queue.count_available() for queue in self._queues)
 
-    def records(self, input: int) -> list[InputRecord]:
+    def get_records(self, input_index: int) -> list[InputRecord]:
         """Return an input's buffered records. The caller must not modify the list."""
-        return self._queues[input].records
+        return self._queues[input_index].records
 
-    def newest_ms(self, input: int) -> int:
+    def get_newest_ms(self, input_index: int) -> int:
         """Return the timestamp of the newest offered record, or -1."""
-        queue = self._queues[input]
+        queue = self._queues[input_index]
         return queue.records[-1].timestamp_ms if queue.records else queue.last_taken_ms
 
-    def hold_from(self, input: int, offset: int | None) -> None:
+    def hold_from(self, input_index: int, offset: int | None) -> None:
         """Put the input's records from `offset` onward on hold. None releases them."""
-        self._queues[input].held_from = offset
+        self._queues[input_index].held_from = offset
 
-    def reached_end(self, input: int) -> None:
+    def mark_end(self, input_index: int) -> None:
         """Mark the input as fully fetched for now, so that the merge does not wait for it.
 
         Call this on an end-of-partition event, or when the position equals the high watermark. Record offsets alone
         cannot show the end, because transaction markers use offsets too.
         """
-        self._queues[input].is_at_end = True
+        self._queues[input_index].is_at_end = True
 
-    def has_end(self, input: int) -> bool:
-        return self._queues[input].is_at_end
+    def is_end_marked(self, input_index: int) -> bool:
+        return self._queues[input_index].is_at_end
 
-    def is_at_end(self, input: int) -> bool:
-        return self._queues[input].is_at_end and not self._queues[input].records
+    def is_drained(self, input_index: int) -> bool:
+        return self._queues[input_index].is_at_end and not self._queues[input_index].records
 
-    def doubt_end(self, input: int) -> None:
+    def clear_end(self, input_index: int) -> None:
         """Make the merge wait for the input's next record or the next `mark_end`."""
-        self._queues[input].is_at_end = False
+        self._queues[input_index].is_at_end = False
 
-    def waiting_for(self) -> list[int]:
+    def get_blocking_inputs(self) -> list[int]:
         """Return the inputs with neither a buffered record nor an end mark."""
         return [i for i, queue in enumerate(self._queues) if not queue.records and not queue.is_at_end]
 
-    def buffered(self, input: int) -> tuple[int, int]:
+    def get_buffer_size(self, input_index: int) -> tuple[int, int]:
         """Return the input's buffered (record count, bytes)."""
-        return len(self._queues[input].records), self._queues[input].bytes
+        return len(self._queues[input_index].records), self._queues[input_index].bytes
 
     def take(self, limit: int) -> list[InputRecord]:
         """Remove and return up to `limit` records in merge order, stopping when an input blocks."""
         taken: list[InputRecord] = []
-        if self.waiting_for():
+        if self.get_blocking_inputs():
             return taken
         for queue in self._queues:
-            queue.free = queue.count_free()
-        heads = [queue for queue in self._queues if queue.free]
-        while heads and len(taken) < limit:
-            queue = _first(heads)
+            queue.available = queue.count_available()
+        active_queues = [queue for queue in self._queues if queue.available]
+        while active_queues and len(taken) < limit:
+            queue = _select_earliest(active_queues)
             record = queue.records[queue.taken]
             queue.taken += 1
             queue.bytes -= record.size
             taken.append(record)
-            if queue.taken == queue.free:
+            if queue.taken == queue.available:
                 if not queue.is_at_end:
                     break
-                heads.remove(queue)
+                active_queues.remove(queue)
         for queue in self._queues:
             if queue.taken:
                 queue.last_taken_ms = queue.records[queue.taken - 1].timestamp_ms
@@ -166,19 +168,19 @@ class Merge:
 
     def put_back(self, records: list[InputRecord]) -> None:
         """Requeue the trailing records of a `take` that could not be decided yet."""
-        for input, queue in enumerate(self._queues):
-            own = [record for record in records if record.input == input]
-            queue.records[:0] = own
-            queue.bytes += sum(record.size for record in own)
+        for input_index, queue in enumerate(self._queues):
+            requeued = [record for record in records if record.input_index == input_index]
+            queue.records[:0] = requeued
+            queue.bytes += sum(record.size for record in requeued)
 
     def clear(self, positions: Sequence[int]) -> None:
         """Drop all records. The inputs will be fetched again from these offsets."""
-        self._queues = [_Queue(position) for position in positions]
+        self._queues = [_InputQueue(position) for position in positions]
 
 
-def _first(heads: list[_Queue]) -> _Queue:
-    first = heads[0]
-    for queue in heads:
-        if queue.next_order() < first.next_order():
+def _select_earliest(active_queues: list[_InputQueue]) -> _InputQueue:
+    first = active_queues[0]
+    for queue in active_queues:
+        if queue.peek_sort_key() < first.peek_sort_key():
             first = queue
     return first

@@ -17,38 +17,44 @@ from epochfence.wire.codec import EventDecoder
 _SAMPLE_OFFSETS = 2_000
 
 
-class _Answer(NamedTuple):
+class _Reply(NamedTuple):
     incarnation: int
     timestamp_ms: int
 
 
-def sign_of_a_copy(history: PartitionHistory, facts: TopicFacts, decoders: tuple[EventDecoder, ...]) -> str | None:
+def find_copy_evidence(
+    history: PartitionHistory, topic_metadata: TopicFacts, decoders: tuple[EventDecoder, ...]
+) -> str | None:
     """Describe a call that matches none of its replies, or return None. For a partition without decisions."""
-    answers: dict[bytes | None, list[_Answer]] = {}
-    for topic, decode in zip(facts.input_topics[1:], decoders[1:], strict=True):
-        for key, answer in _sample(history, topic, decode):
-            answers.setdefault(key, []).append(answer)
-    if not answers:
+    replies_by_key: dict[bytes | None, list[_Reply]] = {}
+    for topic, decode in zip(topic_metadata.input_topics[1:], decoders[1:], strict=True):
+        for key, reply in _sample_replies(history, topic, decode):
+            replies_by_key.setdefault(key, []).append(reply)
+    if not replies_by_key:
         return None
-    topic = facts.input_topics[0]
-    misfits: dict[bytes | None, str] = {}
-    for call in history.read(topic, *_readable(history, topic)):
-        if call.key not in answers:
+    topic = topic_metadata.input_topics[0]
+    mismatches: dict[bytes | None, str] = {}
+    for call in history.read(topic, *_fetch_readable_bounds(history, topic)):
+        if call.key not in replies_by_key:
             continue
-        naming_it = [answer for answer in answers[call.key] if answer.incarnation == call.offset]
-        if not naming_it:
-            named = answers[call.key][0].incarnation
-            misfits.setdefault(call.key, f"the call at offset {call.offset} has an answer that names offset {named}")
-        elif all(answer.timestamp_ms < call.timestamp_ms for answer in naming_it):
-            misfits[call.key] = f"the call at offset {call.offset} was appended after its answer"
+        matching = [reply for reply in replies_by_key[call.key] if reply.incarnation == call.offset]
+        if not matching:
+            claimed = replies_by_key[call.key][0].incarnation
+            mismatches.setdefault(
+                call.key, f"the call at offset {call.offset} has an answer that names offset {claimed}"
+            )
+        elif all(reply.timestamp_ms < call.timestamp_ms for reply in matching):
+            mismatches[call.key] = f"the call at offset {call.offset} was appended after its answer"
         else:
-            misfits.pop(call.key, None)
-            del answers[call.key]
-    return next(iter(misfits.values()), None)
+            mismatches.pop(call.key, None)
+            del replies_by_key[call.key]
+    return next(iter(mismatches.values()), None)
 
 
-def _sample(history: PartitionHistory, topic: str, decode: EventDecoder) -> Iterator[tuple[bytes | None, _Answer]]:
-    start, end = _readable(history, topic)
+def _sample_replies(
+    history: PartitionHistory, topic: str, decode: EventDecoder
+) -> Iterator[tuple[bytes | None, _Reply]]:
+    start, end = _fetch_readable_bounds(history, topic)
     oldest = Bounds(start, min(end, start + _SAMPLE_OFFSETS))
     newest = Bounds(max(oldest.high_watermark, end - _SAMPLE_OFFSETS), end)
     for bounds in (oldest, newest):
@@ -58,9 +64,9 @@ def _sample(history: PartitionHistory, topic: str, decode: EventDecoder) -> Iter
                 continue
             # State queries have a negative incarnation and refer to no ToolCall.
             if event.incarnation is not None and event.incarnation >= 0:
-                yield record.key, _Answer(event.incarnation, record.timestamp_ms)
+                yield record.key, _Reply(event.incarnation, record.timestamp_ms)
 
 
-def _readable(history: PartitionHistory, topic: str) -> Bounds:
+def _fetch_readable_bounds(history: PartitionHistory, topic: str) -> Bounds:
     start, end = history.bounds(topic)
     return Bounds(start, history.stable_end(topic) if isinstance(history, LiveHistory) else end)

@@ -19,14 +19,14 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
-from epochfence.engine.closed_calls_on_disk import TableStore, keep
-from epochfence.engine.table_catch_up import Refold
+from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
+from epochfence.engine.table_catch_up import TableReplayer
 from epochfence.engine.table_topic import (
     PROGRESS_EVERY,
-    Progress,
-    Table,
+    LoadedTable,
+    ProgressCallback,
     TableTopic,
-    refusal,
+    startup_error,
 )
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
@@ -47,9 +47,9 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 log = Log()
 
-Read = TypeVar("Read")
+_T = TypeVar("_T")
 
-_WAY_OUT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
+_RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class TableRewrite:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveryResult:
     """A partition's restored state. `rewrite` is None if `epoch-table` was up to date."""
 
     state: TaskState
@@ -90,130 +90,136 @@ class Recovery:
 
     def __init__(
         self,
-        number: int,
+        partition_id: int,
         history: PartitionHistory,
-        facts: TopicFacts,
-        configured: Parameters,
+        topic_metadata: TopicFacts,
+        parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
-        outputs: OutputDecoder,
+        output_decoder: OutputDecoder,
         group_offsets: tuple[int, ...],
-        progress: Progress = lambda topic, done, total: None,
+        on_progress: ProgressCallback = lambda topic, done, total: None,
         *,
-        believe_table: bool = True,
+        trust_table: bool = True,
         accept_gaps: bool = False,
-        stored: TableStore | None = None,
-        named_seq: int | None = None,
+        store: TableStore | None = None,
+        group_seq: int | None = None,
     ) -> None:
-        self._named_seq = named_seq
-        self._is_torn = False
+        self._group_seq = group_seq
+        self._has_torn_tail = False
         """Whether `decisions` ends with void decisions."""
-        self._believe_table = believe_table
+        self._trust_table = trust_table
         self._accept_gaps = accept_gaps
-        self._number = number
+        self._partition_id = partition_id
         self._history = history
-        self._facts = facts
-        self._configured = configured
+        self._topic_metadata = topic_metadata
+        self._parameters = parameters
         self._decoders = decoders
-        self._outputs = outputs
+        self._output_decoder = output_decoder
         self._group_offsets = group_offsets
-        self._progress = progress
-        self._table_topic = TableTopic(number, history, facts, outputs, progress)
-        self._stored = stored
+        self._on_progress = on_progress
+        self._table_topic = TableTopic(partition_id, history, topic_metadata, output_decoder, on_progress)
+        self._store = store
 
-    def run(self) -> Recovered:
+    def run(self) -> RecoveryResult:
         """Restore the partition. Raises LogError if the log is inconsistent, ClusterError if it is unreachable."""
-        bounds = self._history.bounds(self._facts.decisions_topic)
-        last = self._last_sealed(bounds)
+        bounds = self._history.bounds(self._topic_metadata.decisions_topic)
+        last = self._find_last_sealed(bounds)
         if last is not None:
-            self._refuse_newer_rules(last)
-        self._refuse_lost_end(last)
+            self._require_known_rules(last)
+        self._require_last_decisions(last)
         checkpoint = None if last is None else last.checkpoint
-        if self._stored is None:
-            recovered = self._from(bounds, checkpoint, self._table_topic.load(believe=self._believe_table))
+        if self._store is None:
+            recovered = self._validate_and_restore(
+                bounds, checkpoint, self._table_topic.load(trust_records=self._trust_table)
+            )
         else:
-            recovered = self._with_store(self._stored, bounds, checkpoint)
-        decided_under = 0 if last is None else last.rules_version
-        recovered.state.partition.rules_version = max(decided_under, self._configured.rules_version)
+            recovered = self._restore_from_store(self._store, bounds, checkpoint)
+        logged_rules_version = 0 if last is None else last.rules_version
+        recovered.state.partition.rules_version = max(logged_rules_version, self._parameters.rules_version)
         return recovered
 
-    def _from(self, bounds: Bounds, last: Checkpoint | None, table: Table) -> Recovered:
+    def _validate_and_restore(self, bounds: Bounds, last: Checkpoint | None, table: LoadedTable) -> RecoveryResult:
         if last is None:
-            return self._first_start(bounds, table)
-        self._refuse_lost_beginning(bounds)
-        self._refuse_other_topics(last)
-        self._refuse_missing_inputs([position.next_offset for position in last.inputs])
-        return self._with_table(table, last, bounds)
+            return self._restore_empty(bounds, table)
+        self._require_first_decision(bounds)
+        self._require_same_topics(last)
+        self._require_inputs([position.next_offset for position in last.inputs])
+        return self._restore_from_table(table, last, bounds)
 
     # ---- reading decisions -------------------------------------------------------------------------------------------
 
-    def _last_sealed(self, bounds: Bounds) -> Decision | None:
+    def _find_last_sealed(self, bounds: Bounds) -> Decision | None:
         """Return the newest decision whose checkpoint seals a run.
 
         The search widens until it includes the previous checkpoint, because a run that does not continue it is void.
         """
         for start in further_back(bounds):
             seal: Seal[LogRecord] = Seal()
-            last, runs, missing = None, 0, None
-            for record in self._history.read(self._facts.decisions_topic, start, bounds.high_watermark):
-                seen = self._readable(record, self._outputs.glance)
-                if seal.take(record, seen.seq, seen.checkpoint):
-                    last, runs, missing = record, runs + 1, missing or seal.missing
-            if runs > 1 or start == bounds.earliest:
-                if self._named_seq is None:
+            last_record, sealed_runs, missing_seq = None, 0, None
+            for record in self._history.read(self._topic_metadata.decisions_topic, start, bounds.high_watermark):
+                preview = self._decode_or_raise(record, self._output_decoder.glance)
+                if seal.take(record, preview.seq, preview.checkpoint):
+                    last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing
+            if sealed_runs > 1 or start == bounds.earliest:
+                if self._group_seq is None:
                     # With a group seq, `_require_last_decisions` detects this loss instead.
-                    missing = missing or seal.cut_off
-                if missing is not None:
-                    raise self._gap(f"seq {missing} is missing")
-                self._is_torn = bool(seal.unsealed or seal.take_void())
-                return None if last is None else self._readable(last, self._outputs.decision)
+                    missing_seq = missing_seq or seal.cut_off
+                if missing_seq is not None:
+                    raise self._decision_gap_error(f"seq {missing_seq} is missing")
+                self._has_torn_tail = bool(seal.unsealed or seal.take_void())
+                return (
+                    None if last_record is None else self._decode_or_raise(last_record, self._output_decoder.decision)
+                )
         return None
 
-    def _refuse_lost_end(self, last: Decision | None) -> None:
+    def _require_last_decisions(self, last: Decision | None) -> None:
         """Raise LogError if the group's offsets refer to a later checkpoint than the last sealed one."""
         seq = 0 if last is None else last.seq
-        if self._named_seq is not None and self._named_seq > seq:
-            raise self._refusal(
-                self._facts.decisions_topic,
+        if self._group_seq is not None and self._group_seq > seq:
+            raise self._startup_error(
+                self._topic_metadata.decisions_topic,
                 f"the last sealed decision has seq {seq}, and the group's offsets were committed after seq "
-                f"{self._named_seq}: decisions were lost",
-                _WAY_OUT,
+                f"{self._group_seq}: decisions were lost",
+                _RESTORE_HINT,
             )
 
-    def _refuse_lost_beginning(self, bounds: Bounds) -> None:
+    def _require_first_decision(self, bounds: Bounds) -> None:
         """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
         if bounds.earliest > 0:
             # The broker reports the oldest records as deleted, so a later seq is expected.
             return
-        record = next(iter(self._history.read(self._facts.decisions_topic, 0, bounds.high_watermark)), None)
+        record = next(iter(self._history.read(self._topic_metadata.decisions_topic, 0, bounds.high_watermark)), None)
         if record is not None:
-            first = self._readable(record, self._outputs.glance)
+            first = self._decode_or_raise(record, self._output_decoder.glance)
             if first.seq != 1:
-                raise self._gap(f"seq {first.seq} is its first decision, at offset {record.offset}")
+                raise self._decision_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
 
-    def _gap(self, why: str) -> LogError:
-        return self._refusal(self._facts.decisions_topic, why, "`epochfence audit verify` names every place")
+    def _decision_gap_error(self, reason: str) -> LogError:
+        return self._startup_error(
+            self._topic_metadata.decisions_topic, reason, "`epochfence audit verify` names every place"
+        )
 
-    def _readable(self, record: LogRecord, decode: Callable[[bytes | None], Read]) -> Read:
+    def _decode_or_raise(self, record: LogRecord, decode: Callable[[bytes | None], _T]) -> _T:
         try:
             return decode(record.value)
         except DecodeError as error:
-            raise self._no_decision(record.offset, error) from None
+            raise self._invalid_decision_error(record.offset, error) from None
 
-    def _no_decision(self, offset: int, why: object) -> LogError:
-        return self._refusal(
-            self._facts.decisions_topic,
-            f"offset {offset} is no decision: {why}",
+    def _invalid_decision_error(self, offset: int, reason: object) -> LogError:
+        return self._startup_error(
+            self._topic_metadata.decisions_topic,
+            f"offset {offset} is no decision: {reason}",
             "only the processor may write there, so take this right away from all other programs",
         )
 
-    def _decisions_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
+    def _find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
         """Return the sealed runs after `base` (all runs if `base` is None), or None if no run ends with `base`.
 
         Raises LogError if the decisions directly after `base` were deleted.
         """
-        seq, first_seq = 0 if base is None else base.seq, None
+        base_seq, first_seq = 0 if base is None else base.seq, None
         for start in [bounds.earliest] if base is None else further_back(bounds):
-            runs, first_seq = self._sealed_from(start, bounds), None
+            runs, first_seq = self._read_sealed_runs(start, bounds), None
             for run in runs:
                 first, last = run[0].decision, run[-1].decision
                 assert first is not None
@@ -222,210 +228,225 @@ class Recovery:
                 if last.checkpoint == base:
                     # The iterator is now positioned just after `base`.
                     return runs
-                if last.seq > seq:
+                if last.seq > base_seq:
                     break
-            if first_seq is not None and first_seq <= seq:
+            if first_seq is not None and first_seq <= base_seq:
                 return None
-        if first_seq != seq + 1:
-            why = f"epoch-table ends at seq {seq}, and the decisions after it are gone: offsets begin at"
-            raise self._refusal(self._facts.decisions_topic, f"{why} {bounds.earliest}", _WAY_OUT)
-        return self._sealed_from(bounds.earliest, bounds)
+        if first_seq != base_seq + 1:
+            reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
+            raise self._startup_error(
+                self._topic_metadata.decisions_topic, f"{reason} {bounds.earliest}", _RESTORE_HINT
+            )
+        return self._read_sealed_runs(bounds.earliest, bounds)
 
-    def _sealed_from(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
+    def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
         """Yield the sealed runs from offset `start`. The first one may be truncated."""
-        topic, end = self._facts.decisions_topic, bounds.high_watermark
-        count, next_count = 0, 0
-        for run in DecisionReader(self._history, topic, self._outputs).runs(Bounds(start, end)):
+        topic, end = self._topic_metadata.decisions_topic, bounds.high_watermark
+        count, next_report_at = 0, 0
+        for run in DecisionReader(self._history, topic, self._output_decoder).runs(Bounds(start, end)):
             last = run.decisions[-1]
             if last.decision is None:
-                raise self._no_decision(last.offset, last.wrong)
-            if count >= next_count:
-                self._progress(topic, last.offset - start, end - start)
-                next_count = count + PROGRESS_EVERY
+                raise self._invalid_decision_error(last.offset, last.wrong)
+            if count >= next_report_at:
+                self._on_progress(topic, last.offset - start, end - start)
+                next_report_at = count + PROGRESS_EVERY
             count += len(run.decisions)
             if run.counts:
                 yield run.decisions
 
     # ---- restoring from a local store --------------------------------------------------------------------------------
 
-    def _with_store(self, stored: TableStore, bounds: Bounds, last: Checkpoint | None) -> Recovered:
+    def _restore_from_store(self, store: TableStore, bounds: Bounds, last: Checkpoint | None) -> RecoveryResult:
         """Restore from the local store, refilling it if it is stale or invalid."""
-        if last is None or not self._table_topic.is_complete(last):
-            return self._in_memory_first(stored, bounds, last)
-        table = self._table_topic.already_in(stored, last)
+        if last is None or not self._table_topic.is_up_to_date(last):
+            return self._restore_then_fill_store(store, bounds, last)
+        table = self._table_topic.load_from_store(store, last)
         if table is not None:
             try:
-                return Recovered(self._from(bounds, last, table).state, None)
+                return RecoveryResult(self._validate_and_restore(bounds, last, table).state, None)
             except GapError:
                 raise  # not a fault of the store
             except LogError as error:
-                log.warning("the store is wrong and is filled again", partition=self._number, why=str(error))
-        return self._from(bounds, last, self._table_topic.load_into(stored, last))
+                log.warning("the store is wrong and is filled again", partition=self._partition_id, why=str(error))
+        return self._validate_and_restore(bounds, last, self._table_topic.fill_store(store, last))
 
-    def _in_memory_first(self, stored: TableStore, bounds: Bounds, last: Checkpoint | None) -> Recovered:
+    def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, last: Checkpoint | None) -> RecoveryResult:
         """Restore in memory and then fill the store. Used when `epoch-table` itself is not up to date."""
-        recovered = self._from(bounds, last, self._table_topic.load(believe=self._believe_table))
+        recovered = self._validate_and_restore(bounds, last, self._table_topic.load(trust_records=self._trust_table))
         state = recovered.state
-        stored.clear()
+        store.clear()
         if last is not None:
-            keep(stored, TableChanges(Table(last, state.partition.calls, state.stored).all_records(), []), last)
-        state.partition.keep_closed_in(stored)
-        state.stored = stored
+            write_to_store(
+                store, TableChanges(LoadedTable(last, state.partition.calls, state.store).collect_records(), []), last
+            )
+        state.partition.keep_closed_in(store)
+        state.store = store
         return recovered
 
     # ---- restoring from epoch-table ----------------------------------------------------------------------------------
 
-    def _first_start(self, bounds: Bounds, table: Table) -> Recovered:
+    def _restore_empty(self, bounds: Bounds, table: LoadedTable) -> RecoveryResult:
         """Restore a partition without sealed decisions, discarding any table rows from a torn first transaction."""
-        stale = table.all_records()
-        self._refuse_emptied(bounds, table.checkpoint, bool(stale))
+        stale = table.collect_records()
+        self._require_never_decided(bounds, table.checkpoint, bool(stale))
         offsets = [0] * len(INPUT_TOPICS)
-        self._refuse_missing_inputs(offsets)
+        self._require_inputs(offsets)
         rewrite = TableRewrite(dict.fromkeys(stale), None) if stale or table.checkpoint else None
-        return Recovered(TaskState(Partition(self._configured), RunningChain(), offsets), rewrite)
+        return RecoveryResult(TaskState(Partition(self._parameters), RunningChain(), offsets), rewrite)
 
-    def _refuse_emptied(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
+    def _require_never_decided(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
         """Raise LogError if a partition without sealed decisions once had some.
 
         Table rows or committed offsets indicate a loss, unless a torn first transaction can explain them. Legacy
         offsets have no group seq, so for those it takes visible void decisions to assume a torn transaction.
         """
-        decided, of_this_topic = max(self._group_offsets, default=0), True
+        max_offset, is_same_topic = max(self._group_offsets, default=0), True
         if base is not None:
-            name, topic_id = self._facts.decisions_topic, self._facts.decisions_topic_id
-            of_this_topic = base.topic_ids(name)[name] == topic_id
-        traces = base is not None or has_records or decided > 0
-        is_torn = self._is_torn or self._named_seq is not None
-        if bounds.earliest == 0 and of_this_topic and (is_torn or not traces):
+            name, topic_id = self._topic_metadata.decisions_topic, self._topic_metadata.decisions_topic_id
+            is_same_topic = base.topic_ids(name)[name] == topic_id
+        has_prior_state = base is not None or has_records or max_offset > 0
+        may_be_torn = self._has_torn_tail or self._group_seq is not None
+        if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
-        where = f"seq {base.seq}" if base is not None else "an unknown seq"
-        raise self._refusal(
-            self._facts.decisions_topic,
-            f"it has no decision, but epoch-table ends at {where} and the group has decided up to offset {decided}: "
+        table_end = f"seq {base.seq}" if base is not None else "an unknown seq"
+        raise self._startup_error(
+            self._topic_metadata.decisions_topic,
+            f"it has no decision, but epoch-table ends at {table_end} and the group has decided up to offset {max_offset}: "
             "decisions were lost, or the topic was created again",
-            _WAY_OUT,
+            _RESTORE_HINT,
         )
 
-    def _with_table(self, table: Table, last: Checkpoint, bounds: Bounds) -> Recovered:
+    def _restore_from_table(self, table: LoadedTable, last: Checkpoint, bounds: Bounds) -> RecoveryResult:
         base = table.checkpoint
-        if base == last and self._believe_table:
-            return Recovered(self._state(last, table), None)
-        if base is not None and base.seq > last.seq and self._named_seq is None and not self._is_torn:
+        if base == last and self._trust_table:
+            return RecoveryResult(self._build_state(last, table), None)
+        if base is not None and base.seq > last.seq and self._group_seq is None and not self._has_torn_tail:
             # Legacy offsets have no group seq, so a table that is ahead is the only evidence of lost decisions.
-            raise self._refusal(
-                self._facts.decisions_topic,
+            raise self._startup_error(
+                self._topic_metadata.decisions_topic,
                 f"epoch-table ends at seq {base.seq}, and the last decision has seq {last.seq}, before offset "
                 f"{bounds.high_watermark}: decisions were lost",
-                _WAY_OUT,
+                _RESTORE_HINT,
             )
-        missing = None if base is None or not self._believe_table else self._decisions_after(base, bounds)
-        if base is not None and missing is not None:
-            return self._rolled_forward(self._state(base, table), {}, missing, last)
+        runs = None if base is None or not self._trust_table else self._find_runs_after(base, bounds)
+        if base is not None and runs is not None:
+            return self._roll_forward(self._build_state(base, table), {}, runs, last)
         if base is not None:
-            log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._number)
+            log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
         # Without a valid checkpoint the table's records are of unknown age, so all are discarded.
-        cut = self._cut(bounds, last)
-        if cut is not None and (missing := self._decisions_after(cut, bounds)) is not None:
-            empty = self._state(cut, Table(cut, {}, MemoryTable()))
-            return self._rolled_forward(empty, table.all_records(), missing, last, cut)
-        state = TaskState(Partition(self._configured), RunningChain(START), [0] * len(INPUT_TOPICS))
-        return self._rolled_forward(state, table.all_records(), self._decisions_after(None, bounds) or iter(()), last)
+        cut = self._find_archive_cut(bounds, last)
+        if cut is not None and (runs := self._find_runs_after(cut, bounds)) is not None:
+            state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryTable()))
+            return self._roll_forward(state_at_cut, table.collect_records(), runs, last, cut)
+        state = TaskState(Partition(self._parameters), RunningChain(START), [0] * len(INPUT_TOPICS))
+        return self._roll_forward(state, table.collect_records(), self._find_runs_after(None, bounds) or iter(()), last)
 
-    def _cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
+    def _find_archive_cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
         """Return the oldest archive cut after which all decisions are still in the log."""
-        first = next(self._history.read(self._facts.decisions_topic, *bounds), None) if bounds.earliest else None
+        first = (
+            next(self._history.read(self._topic_metadata.decisions_topic, *bounds), None) if bounds.earliest else None
+        )
         if first is None:
             return None
-        lowest = self._readable(first, self._outputs.glance).seq - 1
-        cuts = stated_cuts(self._history, self._facts, self._decoders[TIMEOUTS], self._outputs)
-        return min((cut for cut in cuts if lowest <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
+        min_seq = self._decode_or_raise(first, self._output_decoder.glance).seq - 1
+        cuts = stated_cuts(self._history, self._topic_metadata, self._decoders[TIMEOUTS], self._output_decoder)
+        return min((cut for cut in cuts if min_seq <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
 
-    def _state(self, checkpoint: Checkpoint, table: Table) -> TaskState:
+    def _build_state(self, checkpoint: Checkpoint, table: LoadedTable) -> TaskState:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         partition = Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
-        partition.load(table.records.values())
-        partition.keep_closed_in(table.stored)
+        partition.load(table.open_records.values())
+        partition.keep_closed_in(table.store)
         offsets = [position.next_offset for position in checkpoint.inputs]
-        return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.stored)
+        return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.store)
 
-    def _rolled_forward(
+    def _roll_forward(
         self,
         state: TaskState,
         stale: Mapping[str, CallRecord],
         runs: Iterator[list[LoggedDecision]],
         last: Checkpoint,
         cut: Checkpoint | None = None,
-    ) -> Recovered:
+    ) -> RecoveryResult:
         """Replay `runs` onto `state`. The `stale` table records are deleted unless the replay recreates them."""
-        self._refuse_to_fold_without(state.next_offsets)
-        refold = Refold(self._number, self._history, self._facts, self._decoders, self._outputs, state, last, cut)
-        changed = refold.run(runs)
+        self._require_replay_inputs(state.next_offsets)
+        replayer = TableReplayer(
+            self._partition_id,
+            self._history,
+            self._topic_metadata,
+            self._decoders,
+            self._output_decoder,
+            state,
+            last,
+            cut,
+        )
+        changed = replayer.run(runs)
         if state.partition.seq != last.seq:
-            raise self._gap(f"seq {state.partition.seq + 1} is missing before seq {last.seq}")
+            raise self._decision_gap_error(f"seq {state.partition.seq + 1} is missing before seq {last.seq}")
         rewrite: dict[str, CallRecord | None] = dict.fromkeys(stale)
         rewrite.update({call_id: state.partition.record(call_id) for call_id in changed})
-        return Recovered(state, TableRewrite(rewrite, last))
+        return RecoveryResult(state, TableRewrite(rewrite, last))
 
     # ---- validation --------------------------------------------------------------------------------------------------
 
-    def _refuse_newer_rules(self, last: Decision) -> None:
+    def _require_known_rules(self, last: Decision) -> None:
         if last.rules_version > RULES_VERSION:
-            raise self._refusal(
-                self._facts.decisions_topic,
+            raise self._startup_error(
+                self._topic_metadata.decisions_topic,
                 f"seq {last.seq} was decided under rules_version {last.rules_version}, and this version of epochfence "
                 f"knows {RULES_VERSION}: a partition never goes back to older rules",
                 "run the newer version, as the other slots do",
             )
 
-    def _refuse_other_topics(self, checkpoint: Checkpoint) -> None:
-        facts = self._facts
-        if checkpoint.partition_count != facts.partition_count:
-            raise self._refusal(
-                facts.decisions_topic,
-                f"the topics have {facts.partition_count} partitions, and had {checkpoint.partition_count} when their "
+    def _require_same_topics(self, checkpoint: Checkpoint) -> None:
+        topic_metadata = self._topic_metadata
+        if checkpoint.partition_count != topic_metadata.partition_count:
+            raise self._startup_error(
+                topic_metadata.decisions_topic,
+                f"the topics have {topic_metadata.partition_count} partitions, and had {checkpoint.partition_count} when their "
                 "events were decided: calls now belong to other partitions",
                 "a partition count must never change: copy the calls into new topics",
             )
-        were = checkpoint.topic_ids(facts.decisions_topic)
-        are = dict(zip(facts.input_topics, facts.input_topic_ids, strict=True))
-        are[facts.decisions_topic] = facts.decisions_topic_id
-        for topic, topic_id in are.items():
-            if were.get(topic) != topic_id:
-                raise self._refusal(
+        expected_ids = checkpoint.topic_ids(topic_metadata.decisions_topic)
+        actual_ids = dict(zip(topic_metadata.input_topics, topic_metadata.input_topic_ids, strict=True))
+        actual_ids[topic_metadata.decisions_topic] = topic_metadata.decisions_topic_id
+        for topic, topic_id in actual_ids.items():
+            if expected_ids.get(topic) != topic_id:
+                raise self._startup_error(
                     topic,
                     f"it is not the topic that was decided at seq {checkpoint.seq}: it has the id {topic_id}, and had "
-                    f"{were.get(topic)}; it was deleted and created again",
-                    _WAY_OUT,
+                    f"{expected_ids.get(topic)}; it was deleted and created again",
+                    _RESTORE_HINT,
                 )
 
-    def _refuse_missing_inputs(self, next_offsets: list[int]) -> None:
-        for topic, next_offset in zip(self._facts.input_topics, next_offsets, strict=True):
+    def _require_inputs(self, next_offsets: list[int]) -> None:
+        for topic, next_offset in zip(self._topic_metadata.input_topics, next_offsets, strict=True):
             earliest, high_watermark = self._history.bounds(topic)
             if earliest > next_offset and not self._accept_gaps:
-                raise self._refusal(
+                raise self._startup_error(
                     topic,
                     f"the records from offset {next_offset} to {earliest - 1} are gone and were never decided",
                     "`epochfence repair` shows the way out",
                     GapError,
                 )
             if high_watermark < next_offset:
-                raise self._refusal(
+                raise self._startup_error(
                     topic,
                     f"it ends at offset {high_watermark}, but events up to offset {next_offset} were decided: records "
                     "were lost",
-                    _WAY_OUT,
+                    _RESTORE_HINT,
                 )
 
-    def _refuse_to_fold_without(self, next_offsets: list[int]) -> None:
-        for topic, next_offset in zip(self._facts.input_topics, next_offsets, strict=True):
+    def _require_replay_inputs(self, next_offsets: list[int]) -> None:
+        for topic, next_offset in zip(self._topic_metadata.input_topics, next_offsets, strict=True):
             earliest = self._history.bounds(topic).earliest
             if earliest > next_offset:
-                raise self._refusal(
+                raise self._startup_error(
                     topic,
                     f"epoch-table lacks the decisions about the records from offset {next_offset} on, and the records "
                     f"up to offset {earliest - 1} are gone: they cannot be folded again",
-                    _WAY_OUT,
+                    _RESTORE_HINT,
                 )
 
-    def _refusal(self, topic: str, why: str, way_out: str, kind: type[LogError] = LogError) -> LogError:
-        return refusal(topic, self._number, why, way_out, kind)
+    def _startup_error(self, topic: str, reason: str, hint: str, error_type: type[LogError] = LogError) -> LogError:
+        return startup_error(topic, self._partition_id, reason, hint, error_type)

@@ -20,26 +20,26 @@ class RejectionLog:
     def __init__(self, partition_count: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._partition_count = partition_count
         self._clock = clock
-        self._unlogged: dict[RejectionKind, int] = {}
+        self._pending_counts: dict[RejectionKind, int] = {}
         """Rejections not logged yet. A kind stays here with a count of 0 while it is muted."""
-        self._quiet_until_s: dict[RejectionKind, float] = {}
+        self._muted_until_s: dict[RejectionKind, float] = {}
 
     def add(self, rejected: Mapping[RejectionKind, int]) -> None:
         """Count committed rejections and log the warnings that are due."""
         for kind, count in rejected.items():
-            count_rejections(self._unlogged, kind, count)
-        self.write_due()
+            count_rejections(self._pending_counts, kind, count)
+        self.flush_due()
 
-    def write_due(self) -> None:
-        if not self._unlogged:
+    def flush_due(self) -> None:
+        if not self._pending_counts:
             return
         now_s = self._clock()
-        for kind, count in list(self._unlogged.items()):
-            if now_s < self._quiet_until_s.get(kind, now_s):
+        for kind, count in list(self._pending_counts.items()):
+            if now_s < self._muted_until_s.get(kind, now_s):
                 continue
             if count == 0:
-                del self._unlogged[kind]
-                del self._quiet_until_s[kind]
+                del self._pending_counts[kind]
+                del self._muted_until_s[kind]
                 continue
             log.warning(
                 "inputs are rejected",
@@ -50,5 +50,5 @@ class RejectionLog:
                 fix=kind.fix(self._partition_count),
                 see="epochfence audit rejected",
             )
-            self._unlogged[kind] = 0
-            self._quiet_until_s[kind] = now_s + INTERVAL_S
+            self._pending_counts[kind] = 0
+            self._muted_until_s[kind] = now_s + INTERVAL_S

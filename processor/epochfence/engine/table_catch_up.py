@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import fields
 from typing import Final
 
-from epochfence.engine.closed_calls_on_disk import keep
+from epochfence.engine.closed_calls_on_disk import write_to_store
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import taken_up
@@ -22,9 +22,9 @@ from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
-_ADVISORY: Final = ("decided_at_ms", "checkpoint")
-_COMPARED: Final = tuple(field.name for field in fields(Decision) if field.name not in _ADVISORY)
-_PLACES: Final = {
+_IGNORED_FIELDS: Final = ("decided_at_ms", "checkpoint")
+_COMPARED_FIELDS: Final = tuple(field.name for field in fields(Decision) if field.name not in _IGNORED_FIELDS)
+_MISSING_INPUT_TEXTS: Final = {
     InputSearch.DELETED: "no record any more",
     InputSearch.DECIDED: "an earlier decision about it",
     InputSearch.NOWHERE: "nothing",
@@ -32,7 +32,7 @@ _PLACES: Final = {
 }
 
 
-class Refold:
+class TableReplayer:
     """Advances `state` to the checkpoint `last`.
 
     `cut` is the checkpoint up to which decisions were archived; `state` is then empty at that point. Calls opened
@@ -42,139 +42,140 @@ class Refold:
 
     def __init__(
         self,
-        number: int,
+        partition_id: int,
         history: PartitionHistory,
-        facts: TopicFacts,
+        topic_metadata: TopicFacts,
         decoders: tuple[EventDecoder, ...],
-        outputs: OutputDecoder,
+        output_decoder: OutputDecoder,
         state: TaskState,
         last: Checkpoint,
         cut: Checkpoint | None = None,
     ) -> None:
-        self._first_incarnation = None if cut is None else cut.inputs[0].next_offset
-        self._number = number
-        self._facts = facts
-        self._outputs = outputs
+        self._cut_offset = None if cut is None else cut.inputs[0].next_offset
+        self._partition_id = partition_id
+        self._topic_metadata = topic_metadata
+        self._output_decoder = output_decoder
         self._state = state
-        state.partition.keep_closed_in(state.stored)
+        state.partition.keep_closed_in(state.store)
         ends = [position.next_offset for position in last.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
-        inputs = Inputs(history, facts.input_topics, bounds)
+        inputs = Inputs(history, topic_metadata.input_topics, bounds)
         inputs.next_offsets = state.next_offsets
-        self._walk = Walk(number, facts, inputs, decoders)
+        self._walk = Walk(partition_id, topic_metadata, inputs, decoders)
 
     def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
         """Replay the runs and return the ids of changed or expired calls. Raises LogError at the first difference."""
         touched: set[str] = set()
         for run in runs:
-            touched |= self._transaction(run)
+            touched |= self._replay_transaction(run)
         return touched
 
-    def _transaction(self, run: Sequence[LoggedDecision]) -> set[str]:
+    def _replay_transaction(self, run: Sequence[LoggedDecision]) -> set[str]:
         partition, last = self._state.partition, run[-1].decision
         assert last is not None
         checkpoint = last.checkpoint
         assert checkpoint is not None
-        in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         if partition.seq == 0:
             # No earlier checkpoint exists, so the first transaction uses the parameters in its own.
-            partition.parameters = in_force
+            partition.parameters = parameters
         for logged in run:
             assert logged.decision is not None
-            self._one(logged.decision, checkpoint)
-            self._state.chain.add_decision(self._outputs.chained(logged.value, logged.decision))
+            self._replay_decision(logged.decision, checkpoint)
+            self._state.chain.add_decision(self._output_decoder.chained(logged.value, logged.decision))
         # A skipped decision may have advanced the stream time.
-        if self._first_incarnation is not None:
+        if self._cut_offset is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
-        ended = partition.end_transaction(checkpoint.stream_time_ms, in_force)
+        table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
         head = self._state.chain.next_head()
         if partition.stream_time_ms != checkpoint.stream_time_ms:
-            raise self._divergence(
+            raise self._divergence_error(
                 last, f"its stream time is {checkpoint.stream_time_ms}, the fold's is {partition.stream_time_ms}"
             )
         if head != checkpoint.chain:
-            which = "decisions" if head.decisions != checkpoint.chain.decisions else "inputs"
-            raise self._divergence(last, f"the chain over {which} breaks in the transaction that ends here")
+            chain_name = "decisions" if head.decisions != checkpoint.chain.decisions else "inputs"
+            raise self._divergence_error(last, f"the chain over {chain_name} breaks in the transaction that ends here")
         if self._state.next_offsets != [position.next_offset for position in checkpoint.inputs]:
-            raise self._divergence(last, "its checkpoint states other offsets than its decisions name")
-        keep(self._state.stored, ended, checkpoint)
+            raise self._divergence_error(last, "its checkpoint states other offsets than its decisions name")
+        write_to_store(self._state.store, table_changes, checkpoint)
         partition.commit()
         self._state.chain.commit(head)
-        return {*ended.changed, *ended.forgotten}
+        return {*table_changes.changed, *table_changes.forgotten}
 
-    def _one(self, logged: Decision, checkpoint: Checkpoint) -> None:
+    def _replay_decision(self, logged: Decision, checkpoint: Checkpoint) -> None:
         partition = self._state.partition
         if logged.seq != partition.seq + 1:
-            raise self._divergence(logged, f"seq {partition.seq + 1} is missing before it")
+            raise self._divergence_error(logged, f"seq {partition.seq + 1} is missing before it")
         if logged.reason is Reason.REPAIRED:
-            self._passed_over(logged, checkpoint)
+            self._replay_repair(logged, checkpoint)
             return
-        said = self._said(logged)
-        if self._first_incarnation is not None and self._skips(logged, said, self._first_incarnation):
+        fold_input = self._read_input(logged)
+        if self._cut_offset is not None and self._skip_or_restore_archived(logged, fold_input, self._cut_offset):
             partition.seq = logged.seq
         else:
-            self._compare(said.fold_again(partition, logged), logged)
-        record = said.record
+            self._require_equal(fold_input.fold_again(partition, logged), logged)
+        record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _skips(self, logged: Decision, said: FoldInput, first_incarnation: int) -> bool:
+    def _skip_or_restore_archived(self, logged: Decision, fold_input: FoldInput, cut_offset: int) -> bool:
         """Return True if the decision cannot be replayed because its call or ledger predates the cut.
 
         If it appends to such a ledger, restore the ledger instead and return False.
         """
-        partition, answer = self._state.partition, ledger_answer(logged)
-        if answer is None:
+        partition, response = self._state.partition, ledger_answer(logged)
+        if response is None:
             return logged.call_seq > 1 and partition.record(logged.call_id) is None
-        key, incarnation = key_in_table(logged.call_id), answer.ledger.incarnation
-        if incarnation is None or incarnation >= first_incarnation or partition.record(key) is not None:
+        key, incarnation = key_in_table(logged.call_id), response.ledger.incarnation
+        if incarnation is None or incarnation >= cut_offset or partition.record(key) is not None:
             return False
-        if answer.body is None or said.event is None:
+        if response.body is None or fold_input.event is None:
             return True
-        partition.take_up_ledger(taken_up(answer, said.event, logged.input))
+        partition.take_up_ledger(taken_up(response, fold_input.event, logged.input))
         return False
 
-    def _passed_over(self, logged: Decision, checkpoint: Checkpoint) -> None:
+    def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
         """Replay a REPAIRED decision, which skips deleted input records up to the offset in `checkpoint`."""
-        number = self._walk.number_of(logged.input)
-        if number is None:
-            raise self._divergence(logged, f"it answers a record of {logged.input.topic}, which is not an input")
-        start, end = self._state.next_offsets[number], checkpoint.inputs[number].next_offset
+        input_index = self._walk.number_of(logged.input)
+        if input_index is None:
+            raise self._divergence_error(logged, f"it answers a record of {logged.input.topic}, which is not an input")
+        start, end = self._state.next_offsets[input_index], checkpoint.inputs[input_index].next_offset
         if logged.input.offset != start or end <= start:
-            raise self._divergence(logged, f"it skips the offsets from {start} to before {end}: there are none")
+            raise self._divergence_error(logged, f"it skips the offsets from {start} to before {end}: there are none")
         self._state.partition.rules_version = logged.rules_version
-        folded = self._state.partition.repaired(logged.input)
-        self._compare(folded, logged)
-        self._walk.inputs.pass_by(number, end - 1)
+        replayed = self._state.partition.repaired(logged.input)
+        self._require_equal(replayed, logged)
+        self._walk.inputs.pass_by(input_index, end - 1)
 
-    def _compare(self, folded: Decision, logged: Decision) -> None:
-        for name in _COMPARED:
-            if getattr(folded, name) != getattr(logged, name):
-                raise self._divergence(logged, f"{name} differs: the fold gives another decision than the log")
+    def _require_equal(self, replayed: Decision, logged: Decision) -> None:
+        for name in _COMPARED_FIELDS:
+            if getattr(replayed, name) != getattr(logged, name):
+                raise self._divergence_error(logged, f"{name} differs: the fold gives another decision than the log")
 
-    def _said(self, logged: Decision) -> FoldInput:
+    def _read_input(self, logged: Decision) -> FoldInput:
         """Read the decision's input record, which must be the next one in its topic."""
-        at = logged.input
-        place, said, skipped = self._walk.answer(logged)
-        if said is None or skipped is not None or said.record.timestamp_ms != at.timestamp_ms:
-            if said is None:
-                found = _PLACES[place]
+        source = logged.input
+        search_result, fold_input, skipped = self._walk.answer(logged)
+        if fold_input is None or skipped is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
+            if fold_input is None:
+                actual = _MISSING_INPUT_TEXTS[search_result]
             elif skipped is None:
-                found = f"offset {at.offset} at {said.record.timestamp_ms} ms"
+                actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:
-                found = f"{skipped.records} records without a decision before it"
-            raise self._divergence(
-                logged, f"it answers {at.topic}@{at.offset} at {at.timestamp_ms} ms, where the log has {found}"
+                actual = f"{skipped.records} records without a decision before it"
+            raise self._divergence_error(
+                logged,
+                f"it answers {source.topic}@{source.offset} at {source.timestamp_ms} ms, where the log has {actual}",
             )
         if logged.reason is Reason.UNDECODABLE:
-            return said._replace(call_id=logged.call_id)
-        if said.event is None:
-            raise self._divergence(logged, "its input does not decode any more")
-        return said
+            return fold_input._replace(call_id=logged.call_id)
+        if fold_input.event is None:
+            raise self._divergence_error(logged, "its input does not decode any more")
+        return fold_input
 
-    def _divergence(self, logged: Decision, why: str) -> LogError:
-        at = logged.input
+    def _divergence_error(self, logged: Decision, reason: str) -> LogError:
+        source = logged.input
         return LogError(
-            f"{self._facts.decisions_topic}[{self._number}] seq {logged.seq} (input {at.topic}@{at.offset}, call "
-            f"{logged.call_id!r}): {why}. Nothing was written. `epochfence audit verify` shows more"
+            f"{self._topic_metadata.decisions_topic}[{self._partition_id}] seq {logged.seq} (input {source.topic}@{source.offset}, call "
+            f"{logged.call_id!r}): {reason}. Nothing was written. `epochfence audit verify` shows more"
         )

@@ -11,10 +11,10 @@ from typing import Final
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import ClosedStore, TableStore
-from epochfence.engine.fused.reading import Reader
-from epochfence.engine.fused.rows import closing_time_ms
+from epochfence.engine.fused.reading import AvroReader
+from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.hot_path import is_compiled
-from epochfence.engine.table_writing import Change
+from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import LogRecord, PartitionHistory, Rows, TopicFacts, further_back
 from epochfence.logger import Log
@@ -25,138 +25,149 @@ from epochfence.wire.errors import DecodeError
 
 log = Log()
 
-Progress = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 """Called periodically with (topic, offsets read, total offsets)."""
 
-REBUILD: Final = "`epochfence repair` rebuilds the table from decisions"
+REBUILD_HINT: Final = "`epochfence repair` rebuilds the table from decisions"
 PROGRESS_EVERY: Final = 10_000
-_NOT_FAR: Final = 100_000
+_MAX_REPLAY_DECISIONS: Final = 100_000
 """Replaying up to this many decisions is faster than reading the whole table."""
 
 
 @dataclass(slots=True)
-class Table:
+class LoadedTable:
     checkpoint: Checkpoint | None
-    records: dict[str, CallRecord]
-    stored: ClosedStore
+    open_records: dict[str, CallRecord]
+    store: ClosedStore
 
-    def all_records(self) -> dict[str, CallRecord]:
+    def collect_records(self) -> dict[str, CallRecord]:
         """Return the open calls, plus the closed ones if they are in memory."""
-        closed = self.stored.records() if isinstance(self.stored, MemoryTable) else ()
-        return {**{record.call_id: record for record in closed}, **self.records}
+        closed = self.store.iter_records() if isinstance(self.store, MemoryTable) else ()
+        return {**{record.call_id: record for record in closed}, **self.open_records}
 
 
 class TableTopic:
     """A reader for one partition of `epoch-table`."""
 
     def __init__(
-        self, number: int, history: PartitionHistory, facts: TopicFacts, outputs: OutputDecoder, progress: Progress
+        self,
+        partition: int,
+        history: PartitionHistory,
+        topic_metadata: TopicFacts,
+        output_decoder: OutputDecoder,
+        on_progress: ProgressCallback,
     ) -> None:
-        self._number = number
+        self._partition = partition
         self._history = history
-        self._name = facts.table_topic
-        self._outputs = outputs
-        self._progress = progress
-        self._reader = Reader()
-        self._is_fused = is_compiled()
+        self._topic = topic_metadata.table_topic
+        self._output_decoder = output_decoder
+        self._on_progress = on_progress
+        self._reader = AvroReader()
+        self._is_compiled = is_compiled()
 
-    def load(self, *, believe: bool) -> Table:
+    def load(self, *, trust_records: bool) -> LoadedTable:
         """Load the table into memory, or only its checkpoint if not `trust_records`. Raises TableFaultError."""
-        records: dict[str, CallRecord] = {}
-        closed = MemoryTable()
-        standing: bytes | None = None
-        wrong: dict[bytes, Exception] = {}  # a later row of the topic may replace these
-        for batch in self._batches():
+        open_records: dict[str, CallRecord] = {}
+        store = MemoryTable()
+        checkpoint_bytes: bytes | None = None
+        errors_by_key: dict[bytes, Exception] = {}  # a later row of the topic may replace these
+        for batch in self._read_batches():
             for key, value in batch:
                 if key == CHECKPOINT_KEY:
-                    standing = value
-                elif believe:
-                    if wrong:
-                        wrong.pop(key, None)
+                    checkpoint_bytes = value
+                elif trust_records:
+                    if errors_by_key:
+                        errors_by_key.pop(key, None)
                     try:
-                        self._take(key, value, records, closed)
+                        self._apply_row(key, value, open_records, store)
                     except (DecodeError, UnicodeDecodeError) as error:
                         if value is not None:
-                            wrong[key] = error.with_traceback(None)
-        if wrong:
-            raise self._no_record(next(iter(wrong.values())))
+                            errors_by_key[key] = error.with_traceback(None)
+        if errors_by_key:
+            raise self._invalid_record_error(next(iter(errors_by_key.values())))
         try:
-            return Table(None if standing is None else self._outputs.checkpoint(standing), records, closed)
+            return LoadedTable(
+                None if checkpoint_bytes is None else self._output_decoder.checkpoint(checkpoint_bytes),
+                open_records,
+                store,
+            )
         except DecodeError as error:
-            if not believe:
-                return Table(None, records, closed)
-            raise self._no_record(error) from None
+            if not trust_records:
+                return LoadedTable(None, open_records, store)
+            raise self._invalid_record_error(error) from None
 
-    def _take(self, key: bytes, value: bytes | None, records: dict[str, CallRecord], closed: MemoryTable) -> None:
+    def _apply_row(
+        self, key: bytes, value: bytes | None, open_records: dict[str, CallRecord], store: MemoryTable
+    ) -> None:
         call_id = key.decode()
-        if records:
-            records.pop(call_id, None)
+        if open_records:
+            open_records.pop(call_id, None)
         if value is None:
-            closed.remove(call_id)
+            store.remove(call_id)
             return
         # Fast path: compiled code recognizes ordinary closed calls without building a CallRecord.
-        closed_at_ms = closing_time_ms(self._reader, key, value) if self._is_fused else None
+        closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
         if closed_at_ms is not None:
-            closed.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, has_late_effect=False)
+            store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
             return
-        record = self._outputs.record(value)
+        record = self._output_decoder.record(value)
         # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
         if record.call_id != call_id:
-            records[call_id] = record
+            open_records[call_id] = record
             return
-        closed.put(record, value)
+        store.put(record, value)
         if record.closed_at_ms is None:
-            records[record.call_id] = record
+            open_records[record.call_id] = record
 
-    def _batches(self) -> Iterator[list[Change]]:
-        start, end = self._history.bounds(self._name)
+    def _read_batches(self) -> Iterator[list[KeyValueRow]]:
+        start, end = self._history.bounds(self._topic)
         unreported = PROGRESS_EVERY
-        for rows in _read_rows(self._history, self._name, start, end):
+        for rows in _read_rows(self._history, self._topic, start, end):
             if unreported >= PROGRESS_EVERY:
-                self._progress(self._name, rows.first_offset - start, end - start)
+                self._on_progress(self._topic, rows.first_offset - start, end - start)
                 unreported = 0
             unreported += len(rows.pairs)
             yield rows.pairs
 
-    def _no_record(self, error: Exception) -> LogError:
-        bounds = self._history.bounds(self._name)
-        why = (
+    def _invalid_record_error(self, error: Exception) -> LogError:
+        bounds = self._history.bounds(self._topic)
+        reason = (
             f"between offsets {bounds.earliest} and {bounds.high_watermark} is a value that is not a call record: "
             f"{error}"
         )
-        return refusal(self._name, self._number, why, REBUILD, TableFaultError)
+        return startup_error(self._topic, self._partition, reason, REBUILD_HINT, TableFaultError)
 
-    def is_complete(self, last: Checkpoint) -> bool:
+    def is_up_to_date(self, last: Checkpoint) -> bool:
         """Whether the table's checkpoint is `last`, that of `decisions`. Reads only the end of the topic."""
-        bounds = self._history.bounds(self._name)
+        bounds = self._history.bounds(self._topic)
         for start in further_back(bounds):
-            records = self._history.read(self._name, start, bounds.high_watermark)
+            records = self._history.read(self._topic, start, bounds.high_watermark)
             checkpoints = [record.value for record in records if record.key == CHECKPOINT_KEY]
             if checkpoints:
                 try:
-                    return self._outputs.checkpoint(checkpoints[-1]) == last
+                    return self._output_decoder.checkpoint(checkpoints[-1]) == last
                 except DecodeError:  # a deleted checkpoint has no value
                     return False
         return False
 
-    def already_in(self, stored: TableStore, last: Checkpoint) -> Table | None:
+    def load_from_store(self, store: TableStore, last: Checkpoint) -> LoadedTable | None:
         """Load the table from the store. Return None if the store is invalid or too far behind `last`."""
         try:
-            base = stored.checkpoint()
-            if base is None or not _is_not_far(base, last):
+            base = store.read_checkpoint()
+            if base is None or not _can_catch_up(base, last):
                 return None
-            return Table(base, {record.call_id: record for record in stored.open_calls()}, stored)
+            return LoadedTable(base, {record.call_id: record for record in store.iter_open_calls()}, store)
         except DecodeError as error:
-            log.warning("the store is wrong and is filled again", partition=self._number, why=str(error))
+            log.warning("the store is wrong and is filled again", partition=self._partition, why=str(error))
             return None
 
-    def load_into(self, stored: TableStore, last: Checkpoint) -> Table:
+    def fill_store(self, store: TableStore, last: Checkpoint) -> LoadedTable:
         """Copy the topic, which must be at checkpoint `last`, into the store. Raises TableFaultError."""
         try:
-            stored.fill(chain.from_iterable(self._batches()))
-            return Table(last, {record.call_id: record for record in stored.open_calls()}, stored)
+            store.fill(chain.from_iterable(self._read_batches()))
+            return LoadedTable(last, {record.call_id: record for record in store.iter_open_calls()}, store)
         except (DecodeError, UnicodeDecodeError) as error:
-            raise self._no_record(error) from None
+            raise self._invalid_record_error(error) from None
 
 
 def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[Rows]:
@@ -164,18 +175,20 @@ def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> I
     read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:
         return read_rows(topic, start, end)
-    return map(_as_rows, history.read(topic, start, end))
+    return map(_to_batch, history.read(topic, start, end))
 
 
-def _as_rows(record: LogRecord) -> Rows:
+def _to_batch(record: LogRecord) -> Rows:
     return Rows(record.offset, [(record.key or b"", record.value)])
 
 
-def _is_not_far(base: Checkpoint, last: Checkpoint) -> bool:
+def _can_catch_up(base: Checkpoint, last: Checkpoint) -> bool:
     if base.topic_ids("") != last.topic_ids(""):
         return False
-    return base == last or 0 < last.seq - base.seq <= _NOT_FAR
+    return base == last or 0 < last.seq - base.seq <= _MAX_REPLAY_DECISIONS
 
 
-def refusal(topic: str, number: int, why: str, way_out: str, kind: type[LogError] = LogError) -> LogError:
-    return kind(f"{topic}[{number}]: {why}. Nothing was written; {way_out}")
+def startup_error(
+    topic: str, partition: int, reason: str, hint: str, error_type: type[LogError] = LogError
+) -> LogError:
+    return error_type(f"{topic}[{partition}]: {reason}. Nothing was written; {hint}")

@@ -18,18 +18,18 @@ from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, frame
 from epochfence.wire.own_codecs import own_encoder
 
-_SHORT_MAX_BEHIND: Final = 2_000
+_BASE_MAX_LAG: Final = 2_000
 """The lag limit, in decisions, while transactions are small. A large flush would delay readers."""
-_MAX_BYTES: Final = 32 << 20
-_MAX_S: Final = 2.0
-_DUE_FROM: Final = 0.5
+_MAX_LAG_BYTES: Final = 32 << 20
+_MAX_LAG_S: Final = 2.0
+_EARLY_FLUSH_RATIO: Final = 0.5
 """A table may be flushed at this fraction of a lag limit. Doing one per transaction keeps transactions short."""
-TABLE_QUIET_S: Final = 0.05
+TABLE_IDLE_FLUSH_S: Final = 0.05
 """Idle time after which a table-only transaction is unlikely to delay a decision."""
 _FRAME: Final = frame("call_record")
 _ENCODE: Final = own_encoder("call_record")
 
-Change = tuple[bytes, bytes | None]
+KeyValueRow = tuple[bytes, bytes | None]
 """(key, value). None deletes the key."""
 
 
@@ -45,26 +45,26 @@ class ChangedCall:
         self.record = record
         self._body: bytes | None = None
 
-    def body(self) -> bytes:
+    def encode_body(self) -> bytes:
         """Return the Avro record without the frame header."""
         body = self._body
         if body is None:
             body = self._body = _ENCODE(self.record)
         return body
 
-    def row(self) -> Change:
-        return self.call_id.encode(), None if self.record is None else _FRAME + self.body()
+    def to_row(self) -> KeyValueRow:
+        return self.call_id.encode(), None if self.record is None else _FRAME + self.encode_body()
 
 
-def table_row(call_id: str, record: CallRecord | None) -> Change:
-    return ChangedCall(call_id, record).row()
+def encode_table_row(call_id: str, record: CallRecord | None) -> KeyValueRow:
+    return ChangedCall(call_id, record).to_row()
 
 
-def table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[Change]:
-    return list(rows_of([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
+def encode_table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[KeyValueRow]:
+    return list(iter_table_rows([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
 
 
-def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Change]:
+def iter_table_rows(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[KeyValueRow]:
     """Yield a transaction's rows. They are encoded lazily, so each is still in the CPU cache when it is produced.
 
     The first row deletes the old checkpoint and the last writes the new one. If only part of the transaction becomes
@@ -72,30 +72,30 @@ def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Chan
     """
     yield (CHECKPOINT_KEY, None)
     for change in changes:
-        yield change.row()
+        yield change.to_row()
     yield (CHECKPOINT_KEY, encode_checkpoint(checkpoint))
 
 
-def changes_of(ended: TableChanges) -> list[ChangedCall]:
+def to_changed_calls(table_changes: TableChanges) -> list[ChangedCall]:
     """List a transaction's changed calls, followed by its expired ones."""
-    changes = [ChangedCall(call_id, record) for call_id, record in ended.changed.items()]
-    changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(ended.forgotten)]
+    changes = [ChangedCall(call_id, record) for call_id, record in table_changes.changed.items()]
+    changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(table_changes.forgotten)]
     return changes
 
 
-class TableLag:
+class TableWriteBuffer:
     """A partition's committed changes that are not in `epoch-table` yet."""
 
     def __init__(self) -> None:
-        self._lacks: dict[str, ChangedCall] = {}
+        self._pending: dict[str, ChangedCall] = {}
         self.is_behind = False
         """True even if no call changed in the buffered transactions, because the table's checkpoint is outdated."""
 
     def with_changes(self, changes: list[ChangedCall]) -> list[ChangedCall]:
         """Return the buffered changes merged with `changes`, ordered by last change."""
-        if not self._lacks:
+        if not self._pending:
             return changes
-        older = self._lacks.copy()
+        older = self._pending.copy()
         for change in changes:
             older.pop(change.call_id, None)
         return [*older.values(), *changes]
@@ -103,23 +103,23 @@ class TableLag:
     def add(self, changes: list[ChangedCall]) -> None:
         self.is_behind = True
         for change in changes:
-            if change.call_id in self._lacks:
-                del self._lacks[change.call_id]  # to move it to the end
-            self._lacks[change.call_id] = change
+            if change.call_id in self._pending:
+                del self._pending[change.call_id]  # to move it to the end
+            self._pending[change.call_id] = change
 
     def clear(self) -> None:
-        self._lacks = {}
+        self._pending = {}
         self.is_behind = False
 
 
-class Lacks(NamedTuple):
+class TableBacklog(NamedTuple):
     """The count and size of the decisions not reflected in a partition's table, including uncommitted ones."""
 
     decisions: int
     bytes: int
 
 
-class TablePace:
+class TableFlushScheduler:
     """Chooses the partitions whose tables a worker's transaction writes. Times are monotonic seconds."""
 
     def __init__(self) -> None:
@@ -130,24 +130,27 @@ class TablePace:
     def is_behind(self) -> bool:
         return bool(self._behind_since_s)
 
-    def due(self, lacks: Mapping[int, Lacks], decisions: int, now_s: float) -> set[int]:
+    def select_due(self, backlogs: Mapping[int, TableBacklog], transaction_decisions: int, now_s: float) -> set[int]:
         """Return the partitions to flush: all that reached a lag limit, or the closest if it is halfway there."""
-        most = min(TABLE_MAX_BEHIND, max(_SHORT_MAX_BEHIND, 4 * decisions))
-        shares = {number: self._share(number, lacking, most, now_s) for number, lacking in lacks.items()}
-        due = {number for number, share in shares.items() if share >= 1}
-        nearest = max(shares, key=shares.__getitem__, default=None)
-        if nearest is not None and shares[nearest] >= _DUE_FROM:
-            due.add(nearest)
+        max_lag = min(TABLE_MAX_BEHIND, max(_BASE_MAX_LAG, 4 * transaction_decisions))
+        ratios = {
+            partition: self._get_lag_ratio(partition, backlog, max_lag, now_s)
+            for partition, backlog in backlogs.items()
+        }
+        due = {partition for partition, ratio in ratios.items() if ratio >= 1}
+        most_behind = max(ratios, key=ratios.__getitem__, default=None)
+        if most_behind is not None and ratios[most_behind] >= _EARLY_FLUSH_RATIO:
+            due.add(most_behind)
         return due
 
-    def _share(self, number: int, lacking: Lacks, most: int, now_s: float) -> float:
-        waits_s = now_s - self._behind_since_s.get(number, now_s)
-        return max(lacking.decisions / most, lacking.bytes / _MAX_BYTES, waits_s / _MAX_S)
+    def _get_lag_ratio(self, partition: int, backlog: TableBacklog, max_lag: int, now_s: float) -> float:
+        behind_s = now_s - self._behind_since_s.get(partition, now_s)
+        return max(backlog.decisions / max_lag, backlog.bytes / _MAX_LAG_BYTES, behind_s / _MAX_LAG_S)
 
-    def is_due_alone(self, now_s: float) -> bool:
-        return self.is_behind and now_s - self._committed_at_s >= TABLE_QUIET_S
+    def is_idle_flush_due(self, now_s: float) -> bool:
+        return self.is_behind and now_s - self._committed_at_s >= TABLE_IDLE_FLUSH_S
 
-    def committed(self, behind: set[int], now_s: float) -> None:
+    def on_commit(self, behind: set[int], now_s: float) -> None:
         """Record a commit. `behind` is the partitions that still have unwritten changes."""
         self._committed_at_s = now_s
-        self._behind_since_s = {number: self._behind_since_s.get(number, now_s) for number in behind}
+        self._behind_since_s = {partition: self._behind_since_s.get(partition, now_s) for partition in behind}

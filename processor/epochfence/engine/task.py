@@ -19,12 +19,19 @@ from typing import Final, NamedTuple
 from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import ClosedStore
-from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
+from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS, DecisionCountKey, FusedPath
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.snapshots import SnapshotWriter
-from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
-from epochfence.engine.timeout_gate import TIMEOUTS, TimeoutGate
+from epochfence.engine.table_writing import (
+    ChangedCall,
+    KeyValueRow,
+    TableBacklog,
+    TableWriteBuffer,
+    iter_table_rows,
+    to_changed_calls,
+)
+from epochfence.engine.timeout_gate import TIMEOUTS_INDEX, TimeoutGate
 from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, decision_message_bytes
 from epochfence.log.running_hash import RunningChain
@@ -53,14 +60,14 @@ _COMPENSATIONS: Final[int] = INPUT_TOPICS.index("compensations")
 class CommitResult(NamedTuple):
     """What a committed transaction did, for the metrics and the watchdog."""
 
-    ended: TableChanges
-    decided: dict[Answered, int]
+    table_changes: TableChanges
+    decision_counts: dict[DecisionCountKey, int]
     """Counts by (verdict, reason, orphaned_effect), excluding ledger decisions."""
-    fell_back: int
+    fallback_count: int
     """Records decided by the fold rather than the fused path."""
-    doubts_ended: list[DoubtEnd]
+    doubt_resolutions: list[DoubtEnd]
     """One item per decision that resolved a call in doubt (one with no result, but possibly an effect)."""
-    rejected: dict[RejectionKind, int]
+    rejection_counts: dict[RejectionKind, int]
     """Inputs rejected because their sender is misconfigured."""
     repeated_undos: int = 0
     """Decisions that show that an undo ran twice."""
@@ -76,12 +83,12 @@ class TaskState:
     chain: RunningChain
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
-    stored: ClosedStore = field(default_factory=MemoryTable)
+    store: ClosedStore = field(default_factory=MemoryTable)
     """The closed calls. The open ones are in `partition`."""
 
     @property
-    def calls(self) -> int:
-        return len(self.partition.calls) + self.stored.closed_calls
+    def call_count(self) -> int:
+        return len(self.partition.calls) + self.store.closed_count
 
     @property
     def head(self) -> Head:
@@ -98,8 +105,8 @@ class PartitionTask:
 
     def __init__(
         self,
-        number: int,
-        facts: TopicFacts,
+        partition_id: int,
+        topic_metadata: TopicFacts,
         parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
         state: TaskState,
@@ -107,64 +114,64 @@ class PartitionTask:
         fused: bool | None = None,
         snapshots: SnapshotWriter | None = None,
     ) -> None:
-        self.number = number
+        self.partition_id = partition_id
         self.merge = Merge(state.next_offsets)
-        self.timeout_gate = TimeoutGate(self.merge, decoders[TIMEOUTS])
-        self._facts = facts
+        self.timeout_gate = TimeoutGate(self.merge, decoders[TIMEOUTS_INDEX])
+        self._topic_metadata = topic_metadata
         self._parameters = parameters
         self._decoders = decoders
         self._encoder = DecisionEncoder(state.partition.rules_version)
-        self._topic_bytes = [topic.encode() for topic in facts.input_topics]
+        self._topic_bytes = [topic.encode() for topic in topic_metadata.input_topics]
         self._partition = state.partition
         self._snapshots = snapshots
-        self._index = None if snapshots is None else snapshots.index
+        self._snapshot_index = None if snapshots is None else snapshots.index
         self._fused: FusedPath | None = None
-        if (is_compiled() if fused is None else fused) and state.partition.rules_version in KNOWN_RULES:
-            self._fused = FusedPath(number, facts, state.partition, decoders, self._index)
+        if (is_compiled() if fused is None else fused) and state.partition.rules_version in SUPPORTED_RULES_VERSIONS:
+            self._fused = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
         self._chain = state.chain
-        self._stored = state.stored
-        self._partition.keep_closed_in(state.stored)
+        self._store = state.store
+        self._partition.keep_closed_in(state.store)
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
-        self._held: bytes | None = None
+        self._held_body: bytes | None = None
         """The newest decision, held back because the last one of a transaction must carry the checkpoint."""
         self._held_key = b""
-        self._sealed: Checkpoint | None = None
-        self._last: Checkpoint | None = None
-        self._lag = TableLag()
+        self._pending_checkpoint: Checkpoint | None = None
+        self._committed_checkpoint: Checkpoint | None = None
+        self._table_buffer = TableWriteBuffer()
         self._committed_seq = state.partition.seq
         self._table_seq = state.partition.seq
         """The seq of the last decision that `epoch-table` contains."""
-        self._bytes = 0
+        self._backlog_bytes = 0
         """The size of the decisions written after `_table_seq`, including aborted ones."""
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
-        self._ended = TableChanges({}, [])
-        self._changes: list[ChangedCall] = []
+        self._table_changes = TableChanges({}, [])
+        self._changed_calls: list[ChangedCall] = []
         """`_table_changes` with cached encodings."""
-        self._decided: dict[Answered, int] = {}
-        self._fell_back = 0
-        self._doubts_ended: list[DoubtEnd] = []
-        self._rejected: dict[RejectionKind, int] = {}
+        self._decision_counts: dict[DecisionCountKey, int] = {}
+        self._fallback_count = 0
+        self._doubt_resolutions: list[DoubtEnd] = []
+        self._rejection_counts: dict[RejectionKind, int] = {}
         self._escalated: list[tuple[str, int]] = []
-        self._undos = RepeatedUndoDetector()
+        self._undo_detector = RepeatedUndoDetector()
         self._repeated_undos = 0
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
-        self.calls = state.calls
+        self.call_count = state.call_count
         """The number of calls in the table after the last commit."""
         self._unsealed_bytes = 0
         self._restart_snapshots()
 
     def _restart_snapshots(self) -> None:
         if self._snapshots is not None:
-            self._snapshots.begin_at(self.seq, self.records)
+            self._snapshots.reset(self.seq, self.unfinished_records)
 
     @property
-    def records(self) -> Iterable[CallRecord]:
+    def unfinished_records(self) -> Iterable[CallRecord]:
         """The open calls, and the closed ones whose side effect may still exist."""
         in_memory = (record for key, record in self._partition.calls.items() if not is_ledger_key(key))
-        return chain(in_memory, self._stored.late_calls())
+        return chain(in_memory, self._store.iter_lingering_calls())
 
     @property
     def stream_time_ms(self) -> int:
@@ -177,17 +184,17 @@ class PartitionTask:
 
     @property
     def has_uncommitted(self) -> bool:
-        return self._held is not None
+        return self._held_body is not None
 
     @property
     def is_table_behind(self) -> bool:
         """Whether `epoch-table` is behind the committed state."""
-        return self._lag.is_behind
+        return self._table_buffer.is_behind
 
     @property
-    def table_lacks(self) -> Lacks:
+    def table_backlog(self) -> TableBacklog:
         """The decisions not reflected in `epoch-table`, including uncommitted ones."""
-        return Lacks(self.seq - self._table_seq, self._bytes)
+        return TableBacklog(self.seq - self._table_seq, self._backlog_bytes)
 
     @property
     def next_offsets(self) -> tuple[int, ...]:
@@ -204,7 +211,7 @@ class PartitionTask:
         """The last committed checkpoint. The next commit stores it in the metadata of the group's offsets."""
         return Head(self._committed_seq, self._chain.head.decisions)
 
-    def decide(self, limit: int, now_ms: int, sink: Sink, room_bytes: int = 1 << 40) -> int:
+    def decide(self, limit: int, now_ms: int, sink: Sink, available_bytes: int = 1 << 40) -> int:
         """Decide up to `limit` records, stopping once `available_bytes` are written. Return how many were decided.
 
         `now_ms` is the wall clock, for `decided_at_ms`. If a record's schema cannot be fetched, it and all later
@@ -215,14 +222,16 @@ class PartitionTask:
         tail = self._encoder.tail(now_ms, None)
         if self._fused is not None:
             self._fused.begin_batch()
-        full_at = self._bytes + room_bytes
+        byte_limit = self._backlog_bytes + available_bytes
         count = 0
-        while count < len(records) and self._bytes < full_at and self._decide_one(records[count], tail, sink):
+        while (
+            count < len(records) and self._backlog_bytes < byte_limit and self._decide_one(records[count], tail, sink)
+        ):
             count += 1
         if count < len(records):
             self.merge.put_back(records[count:])
         if self._fused is not None:
-            self._fused.move_counts_to(self._decided)
+            self._fused.drain_counts_into(self._decision_counts)
         return count
 
     def _decide_one(self, record: InputRecord, tail: bytes, sink: Sink) -> bool:
@@ -230,14 +239,14 @@ class PartitionTask:
         key, value = record.key, record.value
         if self._fused is not None and key is not None and value is not None:
             # The detector of repeated undos needs a Decision object, which only the fold creates.
-            needs_fold = record.input == _COMPENSATIONS and self._undos.may_be_relevant(key, value)
+            needs_fold = record.input_index == _COMPENSATIONS and self._undo_detector.may_be_relevant(key, value)
             body = None if needs_fold else self._fused.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
                 self._add_decision(key, body, tail, sink)
                 return True
         try:
-            event = self._decoders[record.input](key, value)
+            event = self._decoders[record.input_index](key, value)
         except ClusterError as error:
             self.blocked_by = error
             return False
@@ -248,53 +257,61 @@ class PartitionTask:
 
     def _fold(self, record: InputRecord, event: Event | None) -> Decision:
         event_id = "" if event is None else event.event_id
-        at = Input(self._facts.input_topics[record.input], self.number, record.offset, record.timestamp_ms, event_id)
-        in_its_partition = lies_in(self.number, record.key, self._facts.partition_count)
-        named = undecodable_call_id(record.key, record.value) if event is None else event.call_id
-        decision = self._partition.decide(event, record.key, named, in_its_partition, at)
-        self._fell_back += 1
-        if self._index is not None and (mark := mark_of(decision)):
-            self._index.note(self._partition.calls[decision.call_id], mark)
+        source = Input(
+            self._topic_metadata.input_topics[record.input_index],
+            self.partition_id,
+            record.offset,
+            record.timestamp_ms,
+            event_id,
+        )
+        is_routed_correctly = lies_in(self.partition_id, record.key, self._topic_metadata.partition_count)
+        call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
+        decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
+        self._fallback_count += 1
+        if self._snapshot_index is not None and (mark := mark_of(decision)):
+            self._snapshot_index.note(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
-            count_rejections(self._rejected, rejection_kind(decision.reason, at.topic, event))
-        if doubt_end := doubt_end_of(decision):
-            self._doubts_ended.append(doubt_end)
+            count_rejections(self._rejection_counts, rejection_kind(decision.reason, source.topic, event))
+        if resolution := doubt_end_of(decision):
+            self._doubt_resolutions.append(resolution)
         if decision.verdict is Verdict.ESCALATE:
             self._escalated.append((decision.call_id, decision.live_epoch))
-        if record.input == _COMPENSATIONS and self._undos.observe(decision):
+        if record.input_index == _COMPENSATIONS and self._undo_detector.observe(decision):
             self._repeated_undos += 1
         if decision.call_seq or not is_about_ledger(decision):
-            answered = decision.verdict, decision.reason, decision.orphaned_effect
-            self._decided[answered] = self._decided.get(answered, 0) + 1
+            decision_kind = decision.verdict, decision.reason, decision.orphaned_effect
+            self._decision_counts[decision_kind] = self._decision_counts.get(decision_kind, 0) + 1
         return decision
 
     def _add_input(self, record: InputRecord) -> None:
-        number = record.input
-        self._chain.add_input(self._topic_bytes[number], record.offset, record.key, record.value)
-        self._next_offsets[number] = record.offset + 1
+        input_index = record.input_index
+        self._chain.add_input(self._topic_bytes[input_index], record.offset, record.key, record.value)
+        self._next_offsets[input_index] = record.offset + 1
 
     def _add_decision(self, key: bytes, body: bytes, tail: bytes, sink: Sink) -> None:
         """Hold this decision back, and write the one that was held."""
         self._chain.add_decision(body)
         self._write_held(tail, sink)
         self._held_key = key
-        self._held = body
+        self._held_body = body
 
     def _write_held(self, tail: bytes, sink: Sink) -> None:
-        if self._held is not None:
-            value = self._encoder.value(self._held, tail)
-            self._bytes += len(value)
+        if self._held_body is not None:
+            value = self._encoder.value(self._held_body, tail)
+            self._backlog_bytes += len(value)
             self._unsealed_bytes += len(value)
-            sink.decision(self.number, self._held_key, value)
+            sink.decision(self.partition_id, self._held_key, value)
 
-    def pass_over(self, number: int, to_offset: int, now_ms: int, sink: Sink) -> None:
+    def skip_deleted_inputs(self, input_index: int, to_offset: int, now_ms: int, sink: Sink) -> None:
         """Write a REPAIRED decision that skips an input's deleted records up to `to_offset` (exclusive).
 
         Only `epochfence repair` calls this, in a transaction that decides nothing else.
         """
-        at = Input(self._facts.input_topics[number], self.number, self._next_offsets[number], 0, "")
-        decision = self._partition.repaired(at)
-        self._next_offsets[number] = to_offset
+        source = Input(
+            self._topic_metadata.input_topics[input_index], self.partition_id, self._next_offsets[input_index], 0, ""
+        )
+        decision = self._partition.repaired(source)
+        self._next_offsets[input_index] = to_offset
         self._add_decision(b"", self._encoder.body(decision), self._encoder.tail(now_ms, None), sink)
 
     def configure(self, parameters: Parameters) -> None:
@@ -307,58 +324,60 @@ class PartitionTask:
         Stream time is capped at `now_ms`, the wall clock. `with_table` also flushes the buffered changes to
         `epoch-table`, even without new decisions. Returns the number of call records written.
         """
-        if self._held is not None:
-            self._end(now_ms, sink)
+        if self._held_body is not None:
+            self._end_transaction(now_ms, sink)
         # A disk store is updated on every commit and must never be ahead of the topic, so the write cannot be deferred.
-        self._writes_table = with_table or not isinstance(self._stored, MemoryTable)
-        checkpoint = self._sealed or self._last
-        has_part = self._sealed is not None or self.is_table_behind
-        if self._sealed is not None and isinstance(self._stored, MemoryTable):
-            self._stored.stage_changes(self._changes)
-        if not self._writes_table or not has_part or checkpoint is None:
+        self._writes_table = with_table or not isinstance(self._store, MemoryTable)
+        checkpoint = self._pending_checkpoint or self._committed_checkpoint
+        has_table_changes = self._pending_checkpoint is not None or self.is_table_behind
+        if self._pending_checkpoint is not None and isinstance(self._store, MemoryTable):
+            self._store.stage_changes(self._changed_calls)
+        if not self._writes_table or not has_table_changes or checkpoint is None:
             return 0
-        changes = self._lag.with_changes(self._changes)
-        rows: Iterable[Change] = rows_of(changes, checkpoint)
-        if self._sealed is not None and not isinstance(self._stored, MemoryTable):
+        changes = self._table_buffer.with_changes(self._changed_calls)
+        rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
+        if self._pending_checkpoint is not None and not isinstance(self._store, MemoryTable):
             rows = list(rows)
-            self._stored.stage(self._ended, rows)
+            self._store.stage(self._table_changes, rows)
         for key, value in rows:
-            sink.table(self.number, key, value)
+            sink.table(self.partition_id, key, value)
         return len(changes)
 
-    def _end(self, now_ms: int, sink: Sink) -> None:
-        self._ended = self._partition.end_transaction(now_ms, self._parameters)
-        self._changes = changes_of(self._ended)
-        self._sealed = self._checkpoint()
-        self._write_last(self._sealed, now_ms, sink)
-        self._held = None
+    def _end_transaction(self, now_ms: int, sink: Sink) -> None:
+        self._table_changes = self._partition.end_transaction(now_ms, self._parameters)
+        self._changed_calls = to_changed_calls(self._table_changes)
+        self._pending_checkpoint = self._build_checkpoint()
+        self._write_last_decision(self._pending_checkpoint, now_ms, sink)
+        self._held_body = None
 
-    def _write_last(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
+    def _write_last_decision(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
         """Write the held decision with the checkpoint, and with a snapshot if one is due."""
-        assert self._held is not None
+        assert self._held_body is not None
         tail = self._encoder.tail(now_ms, checkpoint)
         snapshot = None
         if self._snapshots is not None:
-            self._snapshots.index.forget(self._ended.forgotten)
-            size = len(self._held_key) + len(self._held) + len(tail)
-            room_bytes = decision_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
-            snapshot = self._snapshots.header_for(checkpoint, self._unsealed_bytes + size, room_bytes)
+            self._snapshots.index.forget(self._table_changes.forgotten)
+            size = len(self._held_key) + len(self._held_body) + len(tail)
+            available_bytes = decision_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
+            snapshot = self._snapshots.build_header_if_due(checkpoint, self._unsealed_bytes + size, available_bytes)
         if snapshot is None:
             self._write_held(tail, sink)
         else:
             assert isinstance(sink, SnapshotSink)
-            value = self._encoder.value(self._held, tail)
-            self._bytes += len(value)
-            sink.decision_with_snapshot(self.number, self._held_key, value, snapshot)
+            value = self._encoder.value(self._held_body, tail)
+            self._backlog_bytes += len(value)
+            sink.decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
         self._unsealed_bytes = 0
 
-    def _checkpoint(self) -> Checkpoint:
-        partition, facts = self._partition, self._facts
+    def _build_checkpoint(self) -> Checkpoint:
+        partition, topic_metadata = self._partition, self._topic_metadata
         return Checkpoint(
             seq=partition.seq,
-            inputs=tuple(map(InputPosition, facts.input_topics, facts.input_topic_ids, self._next_offsets)),
-            decisions_topic_id=stated_topic_id(facts.decisions_topic_id, partition.rules_version),
-            partition_count=facts.partition_count,
+            inputs=tuple(
+                map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, self._next_offsets)
+            ),
+            decisions_topic_id=stated_topic_id(topic_metadata.decisions_topic_id, partition.rules_version),
+            partition_count=topic_metadata.partition_count,
             stream_time_ms=partition.stream_time_ms,
             retention_ms=partition.parameters.retention_ms,
             max_body_bytes=partition.parameters.max_body_bytes,
@@ -366,59 +385,59 @@ class PartitionTask:
             continues=self._chain.head.decisions if partition.rules_version > 1 else None,
         )
 
-    def committed(self) -> CommitResult:
+    def on_commit(self) -> CommitResult:
         """Apply the sealed transaction once the log has committed it."""
         if self._writes_table:
-            self._lag.clear()
-            self._table_seq, self._bytes = self.seq, 0
-        elif self._sealed is not None:
-            self._lag.add(self._changes)
-        committed = CommitResult(
-            self._ended,
-            self._decided,
-            self._fell_back,
-            self._doubts_ended,
-            self._rejected,
+            self._table_buffer.clear()
+            self._table_seq, self._backlog_bytes = self.seq, 0
+        elif self._pending_checkpoint is not None:
+            self._table_buffer.add(self._changed_calls)
+        result = CommitResult(
+            self._table_changes,
+            self._decision_counts,
+            self._fallback_count,
+            self._doubt_resolutions,
+            self._rejection_counts,
             self._repeated_undos,
             tuple(self._escalated),
         )
         self._begin_transaction()
-        if self._sealed is not None:
-            self._stored.commit()  # before the partition drops closed calls from memory
+        if self._pending_checkpoint is not None:
+            self._store.commit()  # before the partition drops closed calls from memory
             self._partition.commit()
-            self.calls = len(self._partition.calls) + self._stored.closed_calls
-            self._chain.commit(self._sealed.chain)
+            self.call_count = len(self._partition.calls) + self._store.closed_count
+            self._chain.commit(self._pending_checkpoint.chain)
             self._committed_offsets = list(self._next_offsets)
-            self._committed_seq = self._sealed.seq
-            self._last, self._sealed = self._sealed, None
-        return committed
+            self._committed_seq = self._pending_checkpoint.seq
+            self._committed_checkpoint, self._pending_checkpoint = self._pending_checkpoint, None
+        return result
 
-    def undo(self) -> None:
+    def abort(self) -> None:
         """Restore the state of the last commit. The caller must fetch the inputs again from there."""
         has_decided = self.seq != self._committed_seq
         self._partition.undo()
-        self._stored.undo()
+        self._store.abort()
         self._chain.undo()
         self._next_offsets = list(self._committed_offsets)
-        self._held = None
-        self._sealed = None
+        self._held_body = None
+        self._pending_checkpoint = None
         self._begin_transaction()
         self.merge.clear(self._next_offsets)
         if has_decided:
             self._restart_snapshots()
 
     def _begin_transaction(self) -> None:
-        self._ended = TableChanges({}, [])
-        self._changes = []
-        self._decided = {}
-        self._fell_back = 0
-        self._doubts_ended = []
+        self._table_changes = TableChanges({}, [])
+        self._changed_calls = []
+        self._decision_counts = {}
+        self._fallback_count = 0
+        self._doubt_resolutions = []
         self._escalated = []
-        self._rejected = {}
+        self._rejection_counts = {}
         self._repeated_undos = 0
         if self._fused is not None:
             # Discard any counts left by an exception in `decide`.
-            self._fused.move_counts_to({})
+            self._fused.drain_counts_into({})
 
 
 Committed = CommitResult  # its name in the releases up to 0.3.0

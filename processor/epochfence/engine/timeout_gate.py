@@ -25,13 +25,13 @@ from epochfence.protocol.events import Event, Timeout
 from epochfence.wire.codec import EventDecoder
 from epochfence.wire.schemas import INPUT_TOPICS
 
-TIMEOUTS: Final[int] = INPUT_TOPICS.index("timeouts")
-RESULTS: Final[int] = INPUT_TOPICS.index("results")
-ANSWERS: Final[tuple[int, ...]] = (RESULTS, INPUT_TOPICS.index("compensations"))
-_UNKNOWN_END: Final[int] = 1 << 60
+TIMEOUTS_INDEX: Final[int] = INPUT_TOPICS.index("timeouts")
+RESULTS_INDEX: Final[int] = INPUT_TOPICS.index("results")
+REPLY_INPUTS: Final[tuple[int, ...]] = (RESULTS_INDEX, INPUT_TOPICS.index("compensations"))
+_UNKNOWN_WATERMARK: Final[int] = 1 << 60
 """A placeholder above every offset, so that an unresolved barrier is never reached."""
-_TIMEOUTS_TO: Final = attrgetter("timeouts_to")
-_SEEN_S: Final = attrgetter("seen_s")
+_BY_TIMEOUTS_TO: Final = attrgetter("timeouts_to")
+_BY_SEEN_S: Final = attrgetter("seen_s")
 
 
 class InputEnd(NamedTuple):
@@ -51,7 +51,7 @@ class _Barrier(NamedTuple):
     seen_s: float
 
 
-def awaited_inputs(event: Event | None) -> tuple[int, ...]:
+def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
     """Return the inputs that could hold a reply for the epoch being timed out.
 
     Epoch 1 runs the tool, so only a result can reply. A Timeout with NO_INCARNATION is a state query and awaits
@@ -59,10 +59,10 @@ def awaited_inputs(event: Event | None) -> tuple[int, ...]:
     """
     if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:
         return ()
-    return (RESULTS,) if event.epoch == 1 else ANSWERS
+    return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS
 
 
-def may_hide_earlier_answer(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
+def may_hide_earlier_reply(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
     """Whether an input may have a record that is not fetched yet and precedes a Timeout in merge order."""
     return fetched_to < barrier and newest_fetched_ms <= timeout_at_ms
 
@@ -74,8 +74,8 @@ class TimeoutGate:
         self._merge = merge
         self._decode = decode
         self._barriers: dict[int, list[_Barrier]] = {}
-        self._decoded_offset = -1
-        self._awaited: tuple[int, ...] = ()
+        self._cached_offset = -1
+        self._cached_inputs: tuple[int, ...] = ()
         self._expired_offset = -1
         self.waiting_since_s: float | None = None
         """When the oldest held Timeout was first seen."""
@@ -85,67 +85,69 @@ class TimeoutGate:
 
         `ends` covers the reply inputs that the merge considers fully fetched.
         """
-        self._merge.hold_from(TIMEOUTS, None)
+        self._merge.hold_from(TIMEOUTS_INDEX, None)
         self.waiting_since_s = None
-        timeouts = self._merge.records(TIMEOUTS)
-        hiding = {
-            number: end
-            for number, end in ends.items()
+        timeouts = self._merge.get_records(TIMEOUTS_INDEX)
+        uncertain_ends = {
+            input_index: end
+            for input_index, end in ends.items()
             if end.fetched_to < end.high_watermark or end.valid_until_s < now_s
         }
-        if not timeouts or not hiding:
+        if not timeouts or not uncertain_ends:
             return 0
-        for number, end in ends.items():
-            self._note_barrier(number, _Barrier(timeouts[-1].offset + 1, _UNKNOWN_END, now_s), timeouts[0].offset)
-            self._settle_barriers(number, end)
+        for input_index, end in ends.items():
+            self._add_barrier(
+                input_index, _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s), timeouts[0].offset
+            )
+            self._resolve_barriers(input_index, end)
         expired = 0
         for timeout in timeouts:
-            since_s = self._waits_since_s(timeout, hiding) if timeout.offset > self._expired_offset else None
+            since_s = self._get_wait_start_s(timeout, uncertain_ends) if timeout.offset > self._expired_offset else None
             if since_s is None:
                 continue
             if now_s - since_s < max_wait_s:
-                self._merge.hold_from(TIMEOUTS, timeout.offset)
+                self._merge.hold_from(TIMEOUTS_INDEX, timeout.offset)
                 self.waiting_since_s = since_s
                 break
             self._expired_offset = timeout.offset
             expired += 1
         return expired
 
-    def _note_barrier(self, number: int, barrier: _Barrier, first_undecided: int) -> None:
-        barriers = self._barriers.setdefault(number, [])
-        del barriers[: bisect_right(barriers, first_undecided, key=_TIMEOUTS_TO)]
+    def _add_barrier(self, input_index: int, barrier: _Barrier, first_undecided: int) -> None:
+        barriers = self._barriers.setdefault(input_index, [])
+        del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_TO)]
         if not barriers or barriers[-1].timeouts_to < barrier.timeouts_to:
             barriers.append(barrier)
 
-    def _settle_barriers(self, number: int, end: InputEnd) -> None:
+    def _resolve_barriers(self, input_index: int, end: InputEnd) -> None:
         """Assign this high watermark to the unresolved barriers for which it is recent enough."""
-        barriers = self._barriers[number]
-        index = bisect_right(barriers, end.valid_until_s, key=_SEEN_S) - 1
-        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_END:
+        barriers = self._barriers[input_index]
+        index = bisect_right(barriers, end.valid_until_s, key=_BY_SEEN_S) - 1
+        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_WATERMARK:
             barriers[index] = _Barrier(barriers[index].timeouts_to, end.high_watermark, barriers[index].seen_s)
             index -= 1
 
-    def _waits_since_s(self, timeout: InputRecord, hiding: dict[int, InputEnd]) -> float | None:
+    def _get_wait_start_s(self, timeout: InputRecord, uncertain_ends: dict[int, InputEnd]) -> float | None:
         """Return when the Timeout was first seen, or None if it need not wait."""
-        for number, end in hiding.items():
-            barriers = self._barriers[number]
-            barrier = barriers[bisect_right(barriers, timeout.offset, key=_TIMEOUTS_TO)]
-            may_hide = may_hide_earlier_answer(
+        for input_index, end in uncertain_ends.items():
+            barriers = self._barriers[input_index]
+            barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_TO)]
+            may_hide = may_hide_earlier_reply(
                 timeout_at_ms=timeout.timestamp_ms,
                 barrier=barrier.high_watermark,
                 fetched_to=end.fetched_to,
-                newest_fetched_ms=self._merge.newest_ms(number),
+                newest_fetched_ms=self._merge.get_newest_ms(input_index),
             )
-            if may_hide and number in self._awaited_by(timeout):
+            if may_hide and input_index in self._decode_awaited_inputs(timeout):
                 return barrier.seen_s
         return None
 
-    def _awaited_by(self, timeout: InputRecord) -> tuple[int, ...]:
-        if timeout.offset != self._decoded_offset:
-            self._decoded_offset = timeout.offset
+    def _decode_awaited_inputs(self, timeout: InputRecord) -> tuple[int, ...]:
+        if timeout.offset != self._cached_offset:
+            self._cached_offset = timeout.offset
             try:
-                self._awaited = awaited_inputs(self._decode(timeout.key, timeout.value))
+                self._cached_inputs = get_awaited_inputs(self._decode(timeout.key, timeout.value))
             except ClusterError:
                 # The schema is unavailable, so assume the worst case.
-                self._awaited = ANSWERS
-        return self._awaited
+                self._cached_inputs = REPLY_INPUTS
+        return self._cached_inputs

@@ -20,24 +20,24 @@ from epochfence.protocol.events import Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Status
 
-_EVERY: Final = 1 << 62
+_NO_LIMIT: Final = 1 << 62
 
 
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
-class _Watched:
+class _WatchedEpoch:
     record: CallRecord
     seen_s: float
     """When this process first saw the epoch, on the monotonic clock."""
-    begun_then: bool
+    seen_at_start: bool
     """Whether the epoch started at `seen_s`, in which case stream time is ignored."""
     is_scheduled: bool
     """Whether it was put into the heaps."""
 
-    def __init__(self, record: CallRecord, seen_s: float, begun_then: bool) -> None:
+    def __init__(self, record: CallRecord, seen_s: float, seen_at_start: bool) -> None:
         self.record = record
         self.seen_s = seen_s
-        self.begun_then = begun_then
+        self.seen_at_start = seen_at_start
         self.is_scheduled = False
 
 
@@ -46,69 +46,69 @@ class Watchdog:
 
     def __init__(self, grace_ms: int, records: Iterable[CallRecord], now_s: float) -> None:
         self._grace_ms = grace_ms
-        self._open: dict[str, _Watched] = {}
+        self._open_epochs: dict[str, _WatchedEpoch] = {}
         self._in_grace: deque[tuple[float, list[str]]] = deque()
         """(seen_s, call_ids) of new epochs, oldest first. Most finish within the grace period and skip the heaps."""
-        self._by_clock: list[tuple[float, str]] = []
+        self._clock_heap: list[tuple[float, str]] = []
         """(monotonic deadline, call_id). Entries of finished epochs are dropped lazily, in both heaps."""
-        self._by_stream_time: list[tuple[int, str]] = []
+        self._stream_time_heap: list[tuple[int, str]] = []
         """(stream time deadline, call_id)."""
         self.observe(records, now_s)
 
-    def observe(self, records: Iterable[CallRecord], now_s: float, *, begin_now: bool = False) -> None:
+    def observe(self, records: Iterable[CallRecord], now_s: float, *, just_started: bool = False) -> None:
         """Track these committed records. `just_started` means that their new epochs are not from a backlog."""
-        begun: list[str] = []
+        new_call_ids: list[str] = []
         for record in records:
-            if not is_open(record):
-                if record.call_id in self._open:
-                    del self._open[record.call_id]
+            if not has_open_epoch(record):
+                if record.call_id in self._open_epochs:
+                    del self._open_epochs[record.call_id]
                 continue
-            watched = self._open.get(record.call_id)
-            if watched is not None and _same_epoch(watched.record, record):
+            watched = self._open_epochs.get(record.call_id)
+            if watched is not None and _is_same_epoch(watched.record, record):
                 watched.record = record
                 continue
-            self._open[record.call_id] = _Watched(record, now_s, begin_now)
-            begun.append(record.call_id)
-        if begun:
-            self._in_grace.append((now_s, begun))
+            self._open_epochs[record.call_id] = _WatchedEpoch(record, now_s, just_started)
+            new_call_ids.append(record.call_id)
+        if new_call_ids:
+            self._in_grace.append((now_s, new_call_ids))
 
     def _schedule(self, now_s: float) -> None:
         """Move the epochs that outlived their first grace period into the heaps."""
         while self._in_grace and self._in_grace[0][0] + self._grace_ms / 1000 <= now_s:
             for call_id in self._in_grace.popleft()[1]:
-                watched = self._open.get(call_id)
+                watched = self._open_epochs.get(call_id)
                 if watched is None or watched.is_scheduled:
                     continue
                 watched.is_scheduled = True
                 allowed_ms = watched.record.timeout_ms + self._grace_ms
-                heapq.heappush(self._by_clock, (watched.seen_s + allowed_ms / 1000, call_id))
-                if not watched.begun_then:
-                    heapq.heappush(self._by_stream_time, (self._allowed_until_ms(watched.record), call_id))
+                heapq.heappush(self._clock_heap, (watched.seen_s + allowed_ms / 1000, call_id))
+                if not watched.seen_at_start:
+                    heapq.heappush(self._stream_time_heap, (self._get_deadline_ms(watched.record), call_id))
 
-    def forget(self, call_ids: Iterable[str]) -> None:
+    def remove_expired(self, call_ids: Iterable[str]) -> None:
         for call_id in call_ids:
-            self._open.pop(call_id, None)
+            self._open_epochs.pop(call_id, None)
 
     @property
     def next_due_s(self) -> float | None:
         """When the next epoch may be due. None if none is open."""
-        times_s = [self._by_clock[0][0]] if self._by_clock else []
+        times_s = [self._clock_heap[0][0]] if self._clock_heap else []
         if self._in_grace:
             times_s.append(self._in_grace[0][0] + self._grace_ms / 1000)
         return min(times_s, default=None)
 
-    def due(self, now_s: float, stream_time_ms: int, most: int = _EVERY) -> list[CallRecord]:
+    def poll_due(self, now_s: float, stream_time_ms: int, limit: int = _NO_LIMIT) -> list[CallRecord]:
         """Return up to `limit` overdue calls, and reschedule each for one grace period later."""
         self._schedule(now_s)
-        while self._by_stream_time and self._by_stream_time[0][0] <= stream_time_ms:
-            call_id = heapq.heappop(self._by_stream_time)[1]
-            watched = self._open.get(call_id)
-            if watched is not None and self._allowed_until_ms(watched.record) <= stream_time_ms:
-                heapq.heappush(self._by_clock, (watched.seen_s + self._grace_ms / 1000, call_id))
+        while self._stream_time_heap and self._stream_time_heap[0][0] <= stream_time_ms:
+            call_id = heapq.heappop(self._stream_time_heap)[1]
+            watched = self._open_epochs.get(call_id)
+            if watched is not None and self._get_deadline_ms(watched.record) <= stream_time_ms:
+                heapq.heappush(self._clock_heap, (watched.seen_s + self._grace_ms / 1000, call_id))
         due: dict[str, CallRecord] = {}
-        while self._by_clock and self._by_clock[0][0] <= now_s and len(due) < most:
-            call_id = heapq.heappop(self._by_clock)[1]
-            watched = self._open.get(call_id)
+        while self._clock_heap and self._clock_heap[0][0] <= now_s and len(due) < limit:
+            call_id = heapq.heappop(self._clock_heap)[1]
+            watched = self._open_epochs.get(call_id)
             if watched is None or call_id in due or not self._is_due(watched, now_s, stream_time_ms):
                 continue
             due[call_id] = watched.record
@@ -116,21 +116,21 @@ class Watchdog:
             # A committed call's clean-up stays in flight when it runs out of epochs and escalates. Time it out only
             # once.
             if record.status is not Status.COMMITTED or record.live_epoch < record.max_epochs:
-                heapq.heappush(self._by_clock, (now_s + self._grace_ms / 1000, call_id))
+                heapq.heappush(self._clock_heap, (now_s + self._grace_ms / 1000, call_id))
         return list(due.values())
 
-    def _is_due(self, watched: _Watched, now_s: float, stream_time_ms: int) -> bool:
+    def _is_due(self, watched: _WatchedEpoch, now_s: float, stream_time_ms: int) -> bool:
         """Recheck the deadline, because the heap entry may belong to an earlier epoch of the call."""
-        own_ms = (now_s - watched.seen_s) * 1000
+        watched_ms = (now_s - watched.seen_s) * 1000
         allowed_ms = watched.record.timeout_ms + self._grace_ms
-        by_stream_time = not watched.begun_then and stream_time_ms >= self._allowed_until_ms(watched.record)
-        return own_ms >= self._grace_ms and (own_ms >= allowed_ms or by_stream_time)
+        is_past_deadline = not watched.seen_at_start and stream_time_ms >= self._get_deadline_ms(watched.record)
+        return watched_ms >= self._grace_ms and (watched_ms >= allowed_ms or is_past_deadline)
 
-    def _allowed_until_ms(self, record: CallRecord) -> int:
+    def _get_deadline_ms(self, record: CallRecord) -> int:
         return record.live_since_ms + record.timeout_ms + self._grace_ms
 
 
-def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
+def build_watchdog_timeout(record: CallRecord, source: str, now_ms: int) -> Timeout:
     """Build the Timeout for a call's live epoch. Repeats have the same event_id."""
     return Timeout(
         event_id=f"{record.call_id}@{record.incarnation}:watchdog:{record.live_epoch}",
@@ -143,10 +143,10 @@ def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
     )
 
 
-def is_open(record: CallRecord) -> bool:
+def has_open_epoch(record: CallRecord) -> bool:
     """Whether the live epoch awaits a result or compensation. An ESCALATED call awaits an operator instead."""
     return record.status is Status.INFLIGHT or record.status is Status.COMPENSATING or record.cleanup_in_flight
 
 
-def _same_epoch(one: CallRecord, other: CallRecord) -> bool:
-    return one.live_epoch == other.live_epoch and one.incarnation == other.incarnation
+def _is_same_epoch(first: CallRecord, second: CallRecord) -> bool:
+    return first.live_epoch == second.live_epoch and first.incarnation == second.incarnation

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from epochfence.audit.archive import FileSource
 from epochfence.audit.export_reading import ExportSource
-from epochfence.engine.file.archiving import needs_of_open_work, safe_to_forget_before_ms
-from epochfence.engine.file.decider import steady_ms_of
+from epochfence.engine.file.archiving import find_open_call_dependencies, find_safe_cutoff_ms
+from epochfence.engine.file.decider import to_steady_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archived, messages
 from epochfence.log.file.archived import OrderResult
@@ -80,8 +80,8 @@ class FileArchiver:
         last, age_ms = self.parameters(), self._older_than_ms
         if last is not None and last.retention_ms != UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, last.retention_ms)
-        steady_ms = now_ms if self._trust_clock else steady_ms_of(self._log, now_ms)
-        forget_ms = safe_to_forget_before_ms(self._log, self._decoder, steady_ms - age_ms)
+        steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
+        forget_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)
         held_by = self._held_by(now_ms - age_ms)
         # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
         done = Archived(forget_ms if held_by else steady_ms - age_ms, held_by=held_by)
@@ -99,7 +99,9 @@ class FileArchiver:
         """
         rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
         late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
-        return [call_id for _, call_id in sorted([*late, *needs_of_open_work(self._log, self._decoder, wanted_ms)])]
+        return [
+            call_id for _, call_id in sorted([*late, *find_open_call_dependencies(self._log, self._decoder, wanted_ms)])
+        ]
 
     def _not_over(self, wanted_ms: int) -> list[str]:
         not_closed = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.engine.file.table import input_ends, table_row
+from epochfence.engine.file.table import parse_input_ends, parse_table_row
 from epochfence.errors import UsageError
 from epochfence.log.file.database import LogFile, errors_named
 from epochfence.log.file.file_system_checks import refuse_unfit
@@ -64,7 +64,7 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
             has_more = True
             while has_more:
                 with log.transaction():
-                    has_more = all(log.pack(number, partial(input_ends, decoder)) for _ in range(_ROUNDS_AT_ONCE))
+                    has_more = all(log.pack(number, partial(parse_input_ends, decoder)) for _ in range(_ROUNDS_AT_ONCE))
         progress("writing the file again")
         log.write_anew()
         return Sizes(before, log.size_bytes)
@@ -74,5 +74,5 @@ def _shorten_table(log: LogFile, number: int, decoder: OutputDecoder) -> None:
     start = 0
     while rows := list(log.table_rows(number, start, _ROWS_AT_ONCE)):
         with log.transaction():
-            log.shorten_table(number, [table_row(key, value, decoder) for _, _, key, value in rows])
+            log.shorten_table(number, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
         start = rows[-1][0] + 1

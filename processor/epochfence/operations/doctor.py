@@ -15,9 +15,9 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.hot_path import hot_path
-from epochfence.engine.kafka.ownership import owned_partitions
-from epochfence.engine.process.status_server import address
+from epochfence.engine.hot_path import get_hot_path_mode
+from epochfence.engine.kafka.ownership import get_owned_partitions
+from epochfence.engine.process.status_server import parse_worker_address
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import TOPICS, LogFile
 from epochfence.log.file.file_system_checks import refuse_unfit
@@ -74,7 +74,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
-    examination = Examination(bootstrap, {"hot_path": hot_path()})
+    examination = Examination(bootstrap, {"hot_path": get_hot_path_mode()})
     if is_file(bootstrap):
         _examine_file(settings, path_of(bootstrap), examination, whole_file)
         return examination
@@ -126,7 +126,8 @@ def _examine_twice(
         "name": group,
         "state": described.state.name,
         "members": {
-            slot_of(member): owned_partitions(facts, member.assignment.topic_partitions) for member in described.members
+            slot_of(member): get_owned_partitions(facts, member.assignment.topic_partitions)
+            for member in described.members
         },
     }
     examination.facts["lag"] = [_lag_json(place, offsets) for place, offsets in sorted(after.items())]
@@ -206,7 +207,7 @@ def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
         return
     ours = {slot.rpartition("-")[2] for slot in slots if slot.rpartition("-")[0] == settings.slot}
     for worker in sorted(int(number) for number in ours if number.isdigit()) or [0]:
-        host, port = address(settings.metrics_address, worker)
+        host, port = parse_worker_address(settings.metrics_address, worker)
         if port == 0:
             # The workers listen on ephemeral ports, which cannot be discovered from here.
             return

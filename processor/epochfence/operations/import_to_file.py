@@ -7,7 +7,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import cast
 
-from epochfence.engine.file.table import input_ends, table_row
+from epochfence.engine.file.table import parse_input_ends, parse_table_row
 from epochfence.errors import UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, errors_named
 from epochfence.log.file.history import REGISTRY_KEY
@@ -77,7 +77,7 @@ def _write_partition(source: ImportSource, log: LogFile, number: int) -> None:
         for batch in _batches(source.records(topic, number, log.facts)):
             with log.transaction():
                 log.append(topic, number, cast(list[Row], batch))
-                while topic == DECISIONS and log.pack(number, partial(input_ends, source.decoder)):
+                while topic == DECISIONS and log.pack(number, partial(parse_input_ends, source.decoder)):
                     pass
     for batch in _batches(source.records(EPOCH_TABLE, number, log.facts)):
         with log.transaction():
@@ -86,7 +86,9 @@ def _write_partition(source: ImportSource, log: LogFile, number: int) -> None:
                 for _, _, key, value in records:
                     newest.pop(key or b"", None)
                     newest[key or b""] = value
-                rows = [table_row(key, value, source.decoder) for key, value in newest.items() if value is not None]
+                rows = [
+                    parse_table_row(key, value, source.decoder) for key, value in newest.items() if value is not None
+                ]
                 log.write_table(number, timestamp_ms, rows, [key for key, value in newest.items() if value is None])
 
 

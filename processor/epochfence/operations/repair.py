@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from epochfence.engine.kafka.ownership import owned_partitions
+from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
-from epochfence.engine.process.assignment import group_place, table_transactions
-from epochfence.engine.recovery_at_start import GapError, Recovered, Recovery, TableRewrite
+from epochfence.engine.process.assignment import parse_group_position, split_table_rewrite
+from epochfence.engine.recovery_at_start import GapError, Recovery, RecoveryResult, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
@@ -62,7 +62,7 @@ class Plan:
     gaps: list[DeletedInputs] = field(default_factory=list)
     rebuilds_table: bool = False
     refusal: str | None = None
-    recovered: Recovered | None = None
+    recovered: RecoveryResult | None = None
 
     @property
     def needed(self) -> bool:
@@ -73,7 +73,7 @@ class Plan:
             return [f"cannot be repaired: {self.refusal}"]
         said = []
         if self.rebuilds_table and self.recovered is not None:
-            calls = self.recovered.state.calls
+            calls = self.recovered.state.call_count
             said.append(f"build epoch-table again from the decisions ({calls} calls), and check each decision")
         for gap in self.gaps:
             said.append(
@@ -122,9 +122,9 @@ class RepairPlanner:
                 self._decoders,
                 self._outputs,
                 group_offsets,
-                believe_table=believe_table,
+                trust_table=believe_table,
                 accept_gaps=accept_gaps,
-                named_seq=named_seq,
+                group_seq=named_seq,
             )
             try:
                 plan.recovered = recovery.run()
@@ -142,13 +142,13 @@ class RepairPlanner:
             plan.gaps = list(self._gaps(history, plan.recovered))
         return plan
 
-    def _gaps(self, history: PartitionHistory, recovered: Recovered) -> Iterator[DeletedInputs]:
+    def _gaps(self, history: PartitionHistory, recovered: RecoveryResult) -> Iterator[DeletedInputs]:
         for topic, next_offset in zip(self._facts.input_topics, recovered.state.next_offsets, strict=True):
             earliest = history.bounds(topic).earliest
             if earliest > next_offset:
                 yield DeletedInputs(topic, next_offset, earliest - 1)
 
-    def _lost_decisions(self, number: int, recovered: Recovered, group_offsets: tuple[int, ...]) -> str | None:
+    def _lost_decisions(self, number: int, recovered: RecoveryResult, group_offsets: tuple[int, ...]) -> str | None:
         """Return an error message if the group's offsets are ahead of the decisions, which a bad table can hide.
 
         Only legacy offsets need this. Current ones carry a checkpoint in their metadata, which recovery checks.
@@ -180,7 +180,7 @@ class RepairPlanner:
             sink.table(plan.number, CHECKPOINT_KEY, None)
             yield before
         if rewrite is not None:
-            for transaction in table_transactions(rewrite):
+            for transaction in split_table_rewrite(rewrite):
                 for key, value in transaction:
                     sink.table(plan.number, key, value)
                 yield before
@@ -189,7 +189,7 @@ class RepairPlanner:
         # Keep the current parameters, because only the offsets change.
         task = PartitionTask(plan.number, self._facts, state.partition.parameters, self._decoders, state)
         for gap in plan.gaps:
-            task.pass_over(self._facts.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
+            task.skip_deleted_inputs(self._facts.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
         task.seal(now_ms, sink)
         yield list(task.next_offsets)
 
@@ -250,7 +250,7 @@ class Repairer:
         return [self._plan(number, committed) for number in numbers]
 
     def _plan(self, number: int, committed: list[TopicPartition]) -> Plan:
-        return self._planner.plan(number, self._history(number), *group_place(self._facts, number, committed))
+        return self._planner.plan(number, self._history(number), *parse_group_position(self._facts, number, committed))
 
     def _history(self, number: int) -> KafkaHistory:
         return KafkaHistory(number, self._admin, reader_config(self._settings, self._bootstrap))
@@ -305,7 +305,7 @@ class Repairer:
         seats: list[tuple[int, Any]] = []
 
         def on_assign(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            seats.append((len(owned_partitions(self._facts, partitions)), consumer.consumer_group_metadata()))
+            seats.append((len(get_owned_partitions(self._facts, partitions)), consumer.consumer_group_metadata()))
             consumer.assign([])
 
         consumer.subscribe(list(self._facts.input_topics), on_assign=on_assign)

@@ -6,7 +6,7 @@ The plans are the same as for Kafka (repair.py). They are applied in one transac
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from epochfence.engine.file.table import table_row
+from epochfence.engine.file.table import parse_table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
@@ -99,7 +99,9 @@ class _RepairSink:
         end = self._log.end("decisions", number)
         rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]
         self._log.append("decisions", number, rows)
-        written = [table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None]
+        written = [
+            parse_table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None
+        ]
         gone = [key for key, value in self._table.items() if value is None]
         self._log.write_table(number, now_ms, written, gone)
         self._decisions = []

@@ -16,7 +16,7 @@ from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, OwnerLoop
 from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
-from epochfence.engine.snapshots import INTERVAL
+from epochfence.engine.snapshots import SNAPSHOT_INTERVAL
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, TooLargeError
@@ -67,7 +67,7 @@ class MemoryCluster:
         prefix: str = "test.",
         parameters: Parameters | None = None,
         watchdog_grace_ms: int | None = 30_000,
-        snapshot_interval: int = INTERVAL,
+        snapshot_interval: int = SNAPSHOT_INTERVAL,
     ) -> None:
         self.prefix = prefix
         self.facts = memory_facts(prefix, partitions)

@@ -7,9 +7,15 @@ processor. The watchdog produces Timeout events for calls that are still open `g
 from collections.abc import Iterable
 from concurrent.futures import Future
 
-from epochfence.engine.snapshots import INTERVAL, LostEntry, Restored, SnapshotWriter, read_entries
+from epochfence.engine.snapshots import (
+    SNAPSHOT_INTERVAL,
+    EntriesByIncarnation,
+    PartialEntry,
+    SnapshotWriter,
+    read_entries,
+)
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.engine.watchdog import Watchdog, timeout_of
+from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.memory import MemoryLog
@@ -35,7 +41,7 @@ class MemoryPartition:
         facts: TopicFacts,
         parameters: Parameters,
         grace_ms: int | None,
-        snapshot_interval: int = INTERVAL,
+        snapshot_interval: int = SNAPSHOT_INTERVAL,
     ) -> None:
         self.number = number
         self.log = MemoryLog(facts)
@@ -48,8 +54,8 @@ class MemoryPartition:
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
         self._decoder = OutputDecoder(NoLookup())
 
-    def _restore(self, lost: list[LostEntry], until_seq: int) -> "Future[Restored]":
-        restored: Future[Restored] = Future()
+    def _restore(self, lost: list[PartialEntry], until_seq: int) -> "Future[EntriesByIncarnation]":
+        restored: Future[EntriesByIncarnation] = Future()
         restored.set_result(read_entries(self.log, self._facts.decisions_topic, self._decoder, lost, until_seq))
         return restored
 
@@ -80,20 +86,20 @@ class MemoryPartition:
         """
         # No records are in flight, so the timestamp merge need not wait for any input topic.
         for number in range(len(INPUT_TOPICS)):
-            self._task.merge.reached_end(number)
+            self._task.merge.mark_end(number)
         while self._task.decide(_LIMIT, now_ms, self.log):
             pass
         if not self._task.has_uncommitted:
             return []
         self._task.seal(now_ms, self.log)
         self.log.commit(now_ms)
-        ended = self._task.committed().ended
+        ended = self._task.on_commit().table_changes
         self._records.update(ended.changed)
         for call_id in ended.forgotten:
             self._records.pop(call_id, None)
         if self._watchdog is not None:
             self._watchdog.observe(ended.changed.values(), now_s)
-            self._watchdog.forget(ended.forgotten)
+            self._watchdog.remove_expired(ended.forgotten)
         new = [
             CommittedDecision(self._decoder.decision(record.value), self.number, record.offset, record.timestamp_ms)
             for record in self.log.topics[self._facts.decisions_topic][len(self.decisions) :]
@@ -115,5 +121,5 @@ class MemoryPartition:
     def watchdog_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
         if self._watchdog is None:
             return []
-        due = self._watchdog.due(now_s, self._task.stream_time_ms)
-        return [timeout_of(record, "watchdog in memory", now_ms) for record in due]
+        due = self._watchdog.poll_due(now_s, self._task.stream_time_ms)
+        return [build_watchdog_timeout(record, "watchdog in memory", now_ms) for record in due]

@@ -9,7 +9,7 @@ from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
-from epochfence.engine.process.temporary_processor import Processor, topics
+from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
 from epochfence.settings import Settings
 
 
@@ -36,7 +36,7 @@ class RealCluster:
     bootstrap_servers: str
     prefix: str
     settings: Settings
-    _processor: Processor
+    _processor: TemporaryProcessor
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[KafkaConnection]:
@@ -44,7 +44,7 @@ class RealCluster:
 
         Raises the processor's error if it has exited, since clients would wait in vain for decisions.
         """
-        self._processor.raise_if_gone()
+        self._processor.raise_if_exited()
         async with connect(self.settings) as connection:
             assert isinstance(connection, KafkaConnection), "the settings name a cluster"
             yield connection
@@ -64,9 +64,9 @@ def real_cluster(settings: Settings, bootstrap_servers: str) -> Iterator[RealClu
     Raises UsageError, ClusterError or the processor's error if it does not become ready.
     """
     with (
-        topics(settings, bootstrap_servers, keep=False, progress=lambda line: None),
+        temporary_topics(settings, bootstrap_servers, keep=False, progress=lambda line: None),
         # Without /metrics, because another processor may use the port.
-        Processor(settings, bootstrap_servers, "test", "--metrics-address", "") as processor,
+        TemporaryProcessor(settings, bootstrap_servers, "test", "--metrics-address", "") as processor,
     ):
         processor.wait_ready()
         yield RealCluster(bootstrap_servers, settings.topic_prefix, settings, processor)

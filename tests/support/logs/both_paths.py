@@ -80,10 +80,10 @@ class BothPaths:
     def decide(self, record: Arrived, timestamp_ms: int, offset: int | None = None, now_ms: int = 0) -> None:
         for side in self._sides:
             merge = side.task.merge
-            at = merge.position(record.input) if offset is None else offset
+            at = merge.get_position(record.input) if offset is None else offset
             merge.offer(record.input, timestamp_ms, at, record.key, record.value)
             for number in range(len(INPUT_TOPICS)):
-                merge.reached_end(number)
+                merge.mark_end(number)
             assert side.task.decide(1, now_ms, side) == 1
 
     def seal(self, now_ms: int = NO_CLOCK_MS, *, with_table: bool = True) -> None:
@@ -94,17 +94,17 @@ class BothPaths:
 
     def commit(self, now_ms: int = NO_CLOCK_MS, *, with_table: bool = True) -> None:
         self.seal(now_ms, with_table=with_table)
-        fused, folded = (side.task.committed() for side in self._sides)
-        assert fused._replace(fell_back=0) == folded._replace(fell_back=0)
+        fused, folded = (side.task.on_commit() for side in self._sides)
+        assert fused._replace(fallback_count=0) == folded._replace(fallback_count=0)
         self.committed.append(fused)
         decisions = [value for topic, _, value in self.fused.written if topic == "decisions" and value]
         self.decisions += decisions
-        self.fell_back += fused.fell_back
+        self.fell_back += fused.fallback_count
         self._begin()
 
     def abort(self) -> None:
         for side in self._sides:
-            side.task.undo()
+            side.task.abort()
         self._begin()
 
     def configure(self, parameters: Parameters) -> None:
@@ -113,7 +113,7 @@ class BothPaths:
 
     def _begin(self) -> None:
         assert self.fused.partition.calls == self.folded.partition.calls
-        assert self.fused.task.calls == self.folded.task.calls
+        assert self.fused.task.call_count == self.folded.task.call_count
         assert self.fused.disk.values == self.folded.disk.values
         for side in self._sides:
             side.written.clear()

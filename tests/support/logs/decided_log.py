@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epochfence.engine.recovery_at_start import Recovered, Recovery
+from epochfence.engine.recovery_at_start import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.running_hash import RunningChain
@@ -48,14 +48,14 @@ def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
         log.append(topic, 0, timestamp_ms, b"7", encode_event(event))
         task.merge.offer(INPUT_TOPICS.index(name), timestamp_ms, 0, b"7", encode_event(event))
     for number in range(len(INPUT_TOPICS)):
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
     assert task.decide(9, 0, log) == 3
     task.seal(LATE_MS, log)
     log.commit()
-    task.committed()
+    task.on_commit()
     return log
 
 
-def start(log: MemoryLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP) -> Recovered:
+def start(log: MemoryLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP) -> RecoveryResult:
     decoders, outputs = event_decoders(NoLookup()), OutputDecoder(NoLookup())
     return Recovery(0, log, facts, Parameters(), decoders, outputs, group).run()

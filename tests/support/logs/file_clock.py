@@ -47,7 +47,7 @@ class FastLog:
         self._clocks.stop()
 
     def order(self, word, value):
-        return self.decider.carry_out(word, value)[0]
+        return self.decider.run_archive_command(word, value)[0]
 
     def archive(self, folder, days, order=None, **options):
         with closing(FileArchiver(self.path, self.prefix, folder, int(days * DAY_MS))) as archiver:
@@ -63,7 +63,7 @@ class FastLog:
             for one in events
         ]
         self.now_ms += 1
-        found = [self._decoder.decision(one.value) for one in self.decider.decide(said).decided]
+        found = [self._decoder.decision(one.value) for one in self.decider.decide(said).decisions]
         by_id = {one.input.event_id: one for one in found}
         return [by_id[event.event_id] for event in events]
 

@@ -66,11 +66,11 @@ class GeneratedArchive:
         for number, topic in enumerate(FACTS.input_topics):
             for record in self.log.topics[topic]:
                 task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
-            task.merge.reached_end(number)
+            task.merge.mark_end(number)
         while task.decide(rng.randint(1, 12), 2**60, self.log):
             task.seal(2**60, self.log)
             self.log.commit()
-            task.committed()
+            task.on_commit()
         # Generated times lie up to 1,000 s before 1970, and nobody answers before the decision that releases him.
         decisions = self.log.topics[FACTS.decisions_topic]
         decisions[:] = [record._replace(timestamp_ms=-2_000_000) for record in decisions]

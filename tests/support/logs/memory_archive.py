@@ -9,7 +9,7 @@ from typing import Any
 from epochfence.audit.archive import Archive, Extent, default_extents
 from epochfence.clients.round_trip import build_state_query
 from epochfence.engine.recovery_at_start import Recovery
-from epochfence.engine.table_writing import table_rows
+from epochfence.engine.table_writing import encode_table_rows
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.running_hash import START, RunningChain
@@ -85,7 +85,7 @@ class MemoryArchive:
         recovery = Recovery(0, self, self.facts, parameters, event_decoders(self.lookup), outputs, nothing)
         recovered = recovery.run()
         if recovered.rewrite is not None:
-            for key, value in table_rows(recovered.rewrite.records, recovered.rewrite.checkpoint):
+            for key, value in encode_table_rows(recovered.rewrite.records, recovered.rewrite.checkpoint):
                 self.table(0, key, value)
         self._go_on(parameters, recovered.state)
 
@@ -124,11 +124,11 @@ class MemoryArchive:
     def decide_offered(self) -> None:
         """Decide all records that the task's merge has, in one transaction."""
         for number in range(len(INPUT_TOPICS)):
-            self._task.merge.reached_end(number)
+            self._task.merge.mark_end(number)
         while self._task.decide(100, self.now_ms, self):
             pass
         self._task.seal(self.now_ms, self)
-        self._task.committed()
+        self._task.on_commit()
 
     def say_undecided(self, event: Event) -> None:
         """Append an event that the processor never hears of."""
@@ -138,9 +138,9 @@ class MemoryArchive:
     def give_up(self, topic: str) -> None:
         """Delete what there is of an input, and let a repair pass over what is not decided of it."""
         records, number = self.topics[topic], NAMES.index(topic)
-        self._task.pass_over(number, records[-1].offset + 1, self.now_ms, self)
+        self._task.skip_deleted_inputs(number, records[-1].offset + 1, self.now_ms, self)
         self._task.seal(self.now_ms, self)
-        self._task.committed()
+        self._task.on_commit()
         records.clear()
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:

@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Iterator
 
-from epochfence.engine.table_writing import Change
+from epochfence.engine.table_writing import KeyValueRow
 
 
 class MemoryStore:
@@ -15,7 +15,7 @@ class MemoryStore:
     def get(self, key: bytes) -> bytes | None:
         return self.values.get(key)
 
-    def write(self, changes: list[Change]) -> None:
+    def write(self, changes: list[KeyValueRow]) -> None:
         for key, value in changes:
             if value is None:
                 self.values.pop(key, None)
@@ -26,6 +26,6 @@ class MemoryStore:
         keys = sorted(self.values)
         return iter([(key, self.values[key]) for key in keys[bisect_left(keys, start) : bisect_left(keys, end)]])
 
-    def remove(self, start: bytes, end: bytes) -> None:
+    def delete_range(self, start: bytes, end: bytes) -> None:
         for key, _ in self.scan(start, end):
             del self.values[key]

@@ -239,7 +239,7 @@ class PublisherCluster:
         return [sample.value for sample in family.samples]
 
     def is_ready(self):
-        return all(reported.ready().good for reported in self.statuses)
+        return all(reported.ready().ok for reported in self.statuses)
 
 
 class _Client:

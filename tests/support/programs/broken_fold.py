@@ -27,7 +27,7 @@ def main() -> None:
     partition.check_step = broken  # type: ignore[attr-defined]
     # A parent starts its workers with the same bug.
     worker = [sys.executable, "-m", "tests.support.programs.broken_fold", call_id, "--child"]
-    run.worker_command = lambda arguments: [*worker, *arguments]  # type: ignore[attr-defined]
+    run.build_worker_command = lambda arguments: [*worker, *arguments]  # type: ignore[attr-defined]
     sys.argv = ["epochfence", "run", *options]
     epochfence()
 

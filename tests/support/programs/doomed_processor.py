@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any
 
 from epochfence.engine.file import decider, partition, run, server, table
-from epochfence.engine.file.run import decide_on
+from epochfence.engine.file.run import run_file_processor
 from epochfence.log.file import database, processor_lock
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
@@ -59,7 +59,7 @@ def live(directory: Path, told: dict[str, Any]) -> None:
     (directory / "begun").touch()
     fate = Fate(told.get("kill"), told.get("time", 1))
     sys.settrace(fate.called)
-    decide_on(path, taken, ProcessorOptions.of(Settings()), lambda partitions: None, lambda: False, LINGER_S)
+    run_file_processor(path, taken, ProcessorOptions.of(Settings()), lambda partitions: None, lambda: False, LINGER_S)
     sys.settrace(None)
     if told.get("kill") is None:
         (directory / "lines").write_text(json.dumps(sorted(fate.lines)))

@@ -87,7 +87,7 @@ def take_over(path: Path, call_id: str, epoch: int) -> None:
     said = log.append(facts.input_topics[TIMEOUTS], now_ms, call_id.encode(), event)
     task.merge.offer(TIMEOUTS, now_ms, said.offset, said.key, said.value)
     for number in range(4):
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
     assert task.decide(9, now_ms, sink) == 1
     task.seal(now_ms, sink)
     told["topics"] = {name: [tuple(record) for record in records] for name, records in log.topics.items()}

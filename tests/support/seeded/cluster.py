@@ -143,12 +143,12 @@ class SeededCluster(MemoryCluster):
 
     def restored(self, task: PartitionTask) -> None:
         """See Room."""
-        self.restored_numbers.add(task.number)
-        self.auditor.restored(task.number, task.seq)
+        self.restored_numbers.add(task.partition_id)
+        self.auditor.restored(task.partition_id, task.seq)
 
     def stands(self, task: PartitionTask) -> bool:
         """See Room."""
-        log = self.logs[task.number]
+        log = self.logs[task.partition_id]
         last, row = (log.last_record(topic) for topic in (self.facts.decisions_topic, self.facts.table_topic))
         return ends_with_last_commit(task, last, row, OutputDecoder(self.lookup))
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
-from epochfence.engine.process.assignment import GroupPlace
+from epochfence.engine.process.assignment import GroupPosition
 from epochfence.errors import ClusterError, FencedError
 from epochfence.log.interface import TopicFacts
 from tests.support.seeded.chance import Chance
@@ -61,8 +61,8 @@ class Group:
 
     def __init__(self, chance: Chance, partition_count: int) -> None:
         self.generation = 0
-        self.offsets = dict.fromkeys(range(partition_count), GroupPlace((0,) * 4, None))
-        self.pending: dict[str, dict[int, GroupPlace]] = {}
+        self.offsets = dict.fromkeys(range(partition_count), GroupPosition((0,) * 4, None))
+        self.pending: dict[str, dict[int, GroupPosition]] = {}
         """Of each producer the offsets that are neither committed nor aborted yet."""
         self._chance = chance
         self._session_s = chance.dice.choice(_SESSIONS_S)
@@ -296,7 +296,7 @@ class Transactions:
             self._chance.counts["a broker takes no record of an ended transaction"] += 1
             raise AbortableError("INVALID_TXN_STATE")
 
-    async def send_offsets(self, transaction: Transaction, member: Member, offsets: dict[int, GroupPlace]) -> None:
+    async def send_offsets(self, transaction: Transaction, member: Member, offsets: dict[int, GroupPosition]) -> None:
         """The inputs' offsets, under the generation of the group. Raises what `flush` and `Group.check` raise."""
         slot = self._slots[transaction.slot]
         await self._admit(slot, transaction, _OFFSETS, lambda: slot.name in self._group.pending)

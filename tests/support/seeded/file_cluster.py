@@ -82,9 +82,9 @@ class SeededFileCluster(SeededCluster):
         except LogError as error:
             self.chance.problem(f"a start refuses: {error}")
             return
-        self.facts = self._decider.facts
+        self.facts = self._decider.topic_metadata
         for each in self._decider._partitions:
-            self.auditor.restored(each.number, each._task.seq)
+            self.auditor.restored(each.partition_id, each._task.seq)
         self.chance.note("the processor decides")
         self._look_again()
         self._decide_soon()
@@ -112,9 +112,9 @@ class SeededFileCluster(SeededCluster):
     def _look(self) -> None:
         if self._decider is not None:
             with self._clocks, self._monotonic:
-                overdue = self._decider.overdue()
+                overdue = self._decider.poll_timeouts()
                 if overdue:
-                    self._deliver(self._decider.decide(overdue).decided)
+                    self._deliver(self._decider.decide(overdue).decisions)
             self._look_again()
 
     # ---- events -----------------------------------------------------------------------------------------------------
@@ -155,11 +155,11 @@ class SeededFileCluster(SeededCluster):
             database.execute(f"PRAGMA max_page_count = {1 << 30}")
         if self.chance.strikes("killed before the answer", 0.02):
             self._end("is killed before it has answered")
-        for (event, place), taken in zip(waiting, outcome.taken, strict=True):
+        for (event, place), taken in zip(waiting, outcome.acks, strict=True):
             topic = self.prefix + TOPIC_OF_EVENT[type(event)]
             if not place.done():
                 place.set_result(Appended(topic, taken.partition, taken.offset))
-        self._deliver(outcome.decided)
+        self._deliver(outcome.decisions)
 
     def _deliver(self, decided: list[DecisionRecord]) -> None:
         found = [decision_of(self.facts.decisions_topic, CommittedRecord(*one), self._decoder) for one in decided]

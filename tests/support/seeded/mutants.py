@@ -99,7 +99,7 @@ ROOM: dict[str, Callable[[], Any]] = {
         SeededLog, "_seal", _counts_everything
     ),
     "the task takes nothing back after an abort": lambda: mock.patch.object(
-        PartitionTask, "undo", lambda task: task.merge.clear(task.committed_offsets)
+        PartitionTask, "abort", lambda task: task.merge.clear(task.committed_offsets)
     ),
     "a tool runs before its start is in the journal": lambda: mock.patch.object(
         ToolGateway, "_claim_start", _runs_at_once
@@ -107,12 +107,12 @@ ROOM: dict[str, Callable[[], Any]] = {
     "a planner believes the newest question for the right to start": lambda: mock.patch.object(
         planner_call, "holder", _newest_question
     ),
-    "a timeout passes hidden answers": lambda: mock.patch.object(timeout_gate, "awaited_inputs", return_value=()),
+    "a timeout passes hidden answers": lambda: mock.patch.object(timeout_gate, "get_awaited_inputs", return_value=()),
     "a timeout waits for later transactions too": lambda: mock.patch.object(
-        timeout_gate.TimeoutGate, "_note_barrier", _moves_the_barrier
+        timeout_gate.TimeoutGate, "_add_barrier", _moves_the_barrier
     ),
     "a partition is kept without asking the log": lambda: mock.patch.object(Life, "is_unchanged", return_value=True),
-    "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "due", return_value=[]),
+    "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "poll_due", return_value=[]),
 }
 """What is wrong, and what puts it in place."""
 

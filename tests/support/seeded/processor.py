@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import Protocol
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.engine.process.assignment import GroupPlace, table_transactions
+from epochfence.engine.process.assignment import GroupPosition, split_table_rewrite
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
-from epochfence.engine.timeout_gate import ANSWERS, InputEnd
-from epochfence.engine.watchdog import Watchdog, is_open, timeout_of
+from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
+from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout, has_open_epoch
 from epochfence.errors import ClusterError, FencedError
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.admission import Parameters
@@ -111,7 +111,7 @@ class Life:
         await self.wait_for_pending_offsets()
         for number in self.member.partitions:
             if self._chance.strikes("the group's offsets are forgotten", 0.05, self.name):  # after a week of silence
-                room.group.offsets[number] = GroupPlace((0,) * 4, None)
+                room.group.offsets[number] = GroupPosition((0,) * 4, None)
         group = dict(room.group.offsets)
         for number in self.member.partitions:
             await self.wait_for_open_transactions(number)
@@ -127,17 +127,17 @@ class Life:
             except AbortableError as error:
                 raise ClusterError(f"could not complete the table: {error}") from None
             self.tasks[number] = task
-            self._watchdogs[number] = Watchdog(GRACE_MS, task.records, asyncio.get_running_loop().time())
+            self._watchdogs[number] = Watchdog(GRACE_MS, task.unfinished_records, asyncio.get_running_loop().time())
         self.wake.set()  # what came meanwhile has woken nobody
 
     async def _keep(self, task: PartitionTask | None) -> PartitionTask | None:
         if task is None:
             return None
-        await self.wait_for_open_transactions(task.number)
+        await self.wait_for_open_transactions(task.partition_id)
         if not self.is_unchanged(task):
             return None
         self._chance.counts["a partition is kept through a rebalance"] += 1
-        task.undo()
+        task.abort()
         self._room.restored(task)
         return task
 
@@ -145,7 +145,7 @@ class Life:
         """Whether nobody else has written to a partition from before the rebalance."""
         return self._room.stands(task)
 
-    async def _recover(self, number: int, group: GroupPlace) -> PartitionTask:
+    async def _recover(self, number: int, group: GroupPosition) -> PartitionTask:
         room = self._room
         await self.wait_for_open_transactions(number)
         stored = None if self.store is None else StoredTable(number, self.store, _OUTPUTS)
@@ -157,8 +157,8 @@ class Life:
             _DECODERS,
             _OUTPUTS,
             group.offsets,
-            stored=stored,
-            named_seq=group.named_seq,
+            store=stored,
+            group_seq=group.checkpoint_seq,
         ).run()
         task = PartitionTask(number, room.facts, Parameters(), _DECODERS, recovered.state)
         room.restored(task)
@@ -184,9 +184,9 @@ class Life:
     async def _complete_table(self, task: PartitionTask, rewrite: TableRewrite) -> None:
         # In the order of their names: the same texts have other hashes in another process.
         rewrite = TableRewrite(dict(sorted(rewrite.records.items())), rewrite.checkpoint)
-        for rows in table_transactions(rewrite):
+        for rows in split_table_rewrite(rewrite):
             for key, value in rows:
-                self._transaction.table(task.number, key, value)
+                self._transaction.table(task.partition_id, key, value)
             await self._commit([task])
 
     # ---- once around ------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class Life:
         if self._is_table_behind:
             self.wake.set()  # it is written though nothing comes any more
         if not self._has_uncommitted and not self.wake.is_set():
-            if any(is_open(record) for task in self.tasks.values() for record in task.records):
+            if any(has_open_epoch(record) for task in self.tasks.values() for record in task.unfinished_records):
                 timer = asyncio.get_running_loop().call_later(_LOOK_EVERY_S, self.wake.set)
                 await self.wake.wait()
                 timer.cancel()
@@ -239,12 +239,12 @@ class Life:
 
     def _fetch(self, task: PartitionTask) -> None:
         """What an answer of a broker holds: all of a topic's new records, some, or none yet."""
-        log = self._room.logs[task.number]
+        log = self._room.logs[task.partition_id]
         ends = {}
         for number, topic in enumerate(self._room.facts.input_topics):
-            position, end = task.merge.position(number), log.stable_end(topic)
+            position, end = task.merge.get_position(number), log.stable_end(topic)
             if position < end and self._chance.strikes("fetch delayed", 0.04):
-                task.merge.doubt_end(number)
+                task.merge.clear_end(number)
                 self.wake.set()
                 continue
             for record in log.read(topic, position, end) if position < end else ():
@@ -253,8 +253,8 @@ class Life:
                     self.wake.set()
                     break
             else:
-                task.merge.reached_end(number)
-                if number in ANSWERS:
+                task.merge.mark_end(number)
+                if number in REPLY_INPUTS:
                     ends[number] = InputEnd(end, log.bounds(topic).high_watermark)
         task.timeout_gate.update(ends, asyncio.get_running_loop().time(), _MAX_TIMEOUT_WAIT_S)
         if task.timeout_gate.waiting_since_s is not None:
@@ -263,9 +263,9 @@ class Life:
     def _look(self) -> None:
         loop = asyncio.get_running_loop()
         for number, watchdog in self._watchdogs.items():
-            for record in watchdog.due(loop.time(), self.tasks[number].stream_time_ms):
+            for record in watchdog.poll_due(loop.time(), self.tasks[number].stream_time_ms):
                 if self._room.reachable:
-                    self._room.say(timeout_of(record, self.name, self._room.now_ms()))
+                    self._room.say(build_watchdog_timeout(record, self.name, self._room.now_ms()))
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
@@ -288,16 +288,16 @@ class Life:
         await self._commit(tasks)
         await self._may_die("between the commit and its answer")
         for task in self.tasks.values():
-            ended = task.committed().ended
-            self._watchdogs[task.number].observe(ended.changed.values(), asyncio.get_running_loop().time())
-            self._watchdogs[task.number].forget(ended.forgotten)
+            ended = task.on_commit().table_changes
+            self._watchdogs[task.partition_id].observe(ended.changed.values(), asyncio.get_running_loop().time())
+            self._watchdogs[task.partition_id].remove_expired(ended.forgotten)
 
     async def _flush(self) -> None:
         await self._room.transactions.flush(self._transaction)
 
     async def _send_offsets(self, tasks: Iterable[PartitionTask]) -> None:
         self._checked_s = asyncio.get_running_loop().time()
-        offsets = {task.number: GroupPlace(task.next_offsets, task.committed_head.seq) for task in tasks}
+        offsets = {task.partition_id: GroupPosition(task.next_offsets, task.committed_head.seq) for task in tasks}
         await self._room.transactions.send_offsets(self._transaction, self.member, offsets)
 
     async def _commit(self, tasks: list[PartitionTask]) -> None:
@@ -344,7 +344,7 @@ class Life:
                 self._room.transactions.hold(self.slot, commit=False)
         await self._take_over_after_an_abort()
         for task in self.tasks.values():
-            task.undo()
+            task.abort()
         self.wake.set()
 
     async def _take_over_after_an_abort(self) -> None:
@@ -358,7 +358,9 @@ class Life:
                 self._chance.counts["the log has a part of an aborted transaction"] += 1
                 await self.wait_for_pending_offsets()
                 self.tasks[number] = await self._recover(number, self._room.group.offsets[number])
-                self._watchdogs[number].observe(self.tasks[number].records, asyncio.get_running_loop().time())
+                self._watchdogs[number].observe(
+                    self.tasks[number].unfinished_records, asyncio.get_running_loop().time()
+                )
             self._doubtful.discard(number)
 
     async def _give_up(self) -> None:

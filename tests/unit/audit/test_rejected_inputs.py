@@ -146,5 +146,5 @@ def test_the_processors_log_is_rate_limited_and_loses_no_count():
             rejection_log.add({RejectionKind("MISROUTED", "results", f"sender {number}"): 1})
         assert len(lines) == MAX_KINDS + 1
         now_s += INTERVAL_S
-        rejection_log.write_due()
+        rejection_log.flush_due()
     assert (len(lines), sum(line["records"] for line in lines)) == (MAX_KINDS + 2, 1_000)

@@ -67,7 +67,7 @@ class Recount:
             self.task.merge.offer(number, self.now_ms, offsets[number], event.call_id.encode(), encode_event(event))
             offsets[number] += 1
         for number in range(len(INPUT_TOPICS)):
-            self.task.merge.reached_end(number)
+            self.task.merge.mark_end(number)
         self.task.decide(100, self.now_ms, self.log)
 
     def in_the_log(self) -> Counter[tuple[Verdict, Reason, bool]]:
@@ -82,14 +82,14 @@ class Recount:
         return sum(newest[call_id].state == "needs a person" for call_id in self.table)
 
     def counted(self, standing: CallCounts) -> tuple[int, int, int, int, int | None]:
-        may_stand = standing.may_stand()
+        may_stand = standing.count_standing_by_tool()
         assert may_stand.keys() <= {"reserve"}
         return (
             standing.open,
             standing.unsettled,
             standing.escalated,
             may_stand.total(),
-            standing.oldest_open_since_ms(),
+            standing.find_oldest_open_ms(),
         )
 
     def recounted(self) -> tuple[int, int, int, int, int | None]:
@@ -126,23 +126,23 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
         task.seal(recount.now_ms, recount.log)
         if recount.chance.random() < 0.3:
             recount.log.abort()
-            task.undo()
+            task.abort()
         else:
             recount.log.commit()
-            committed = task.committed()
-            standing.committed(committed.ended, committed.escalated)
-            recount.decided += committed.decided
-            forgotten += len(committed.ended.forgotten)
-            recount.table.update(committed.ended.changed)
-            for call_id in committed.ended.forgotten:
+            committed = task.on_commit()
+            standing.on_commit(committed.table_changes, committed.escalated)
+            recount.decided += committed.decision_counts
+            forgotten += len(committed.table_changes.forgotten)
+            recount.table.update(committed.table_changes.changed)
+            for call_id in committed.table_changes.forgotten:
                 recount.table.pop(call_id, None)
         assert recount.counted(standing) == recount.recounted()
-        assert standing.needing_a_person().total() == recount.escalated_in_the_audit()
+        assert standing.count_needing_operator_by_tool().total() == recount.escalated_in_the_audit()
         # As after a restore: counted from the table alone.
-        assert recount.counted(CallCounts(task.records)) == recount.recounted()
+        assert recount.counted(CallCounts(task.unfinished_records)) == recount.recounted()
         names = ("open", "unsettled", "escalated", "may stand")
         seen.update(dict(zip(names, recount.counted(standing)[:4], strict=True)))
-        reported = sum(record.has_reported_effect for record in task.records)
+        reported = sum(record.has_reported_effect for record in task.unfinished_records)
         seen["reported"] += reported
     assert recount.decided == recount.in_the_log()
     assert forgotten > 0
@@ -151,16 +151,16 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
 
 def test_a_commit_of_nothing_counts_nothing() -> None:
     recount = Recount(0)
-    assert recount.task.committed().decided == Counter()
+    assert recount.task.on_commit().decision_counts == Counter()
     recount.decide_some()
-    recount.task.undo()
-    assert recount.task.committed().decided == Counter()
+    recount.task.abort()
+    assert recount.task.on_commit().decision_counts == Counter()
 
 
 def test_a_call_that_rules_1_only_flagged_is_counted_until_it_is_forgotten() -> None:
     parameters = Parameters(retention_ms=100, rules_version=1)
     log = Log(call(tool="charge"), timeout(1), compensation(2), result(1), parameters=parameters)
     standing = CallCounts([log.record])
-    assert standing.may_stand() == {"charge": 1}
-    standing.committed(TableChanges({}, ["7"]))
-    assert standing.may_stand() == {"charge": 0}  # so that an alert ends
+    assert standing.count_standing_by_tool() == {"charge": 1}
+    standing.on_commit(TableChanges({}, ["7"]))
+    assert standing.count_standing_by_tool() == {"charge": 0}  # so that an alert ends

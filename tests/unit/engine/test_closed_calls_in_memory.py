@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.engine import closed_calls_in_memory
 from epochfence.engine.closed_calls_in_memory import MemoryTable
-from epochfence.engine.closed_calls_on_disk import is_late
+from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
@@ -65,10 +65,12 @@ def test_it_decides_and_forgets_as_whole_records_do(seed):
         for part in (table, packed, plain):
             part.undo() if is_aborted else part.commit()
         closed = {key: record for key, record in plain.calls.items() if record.closed_at_ms is not None}
-        assert {record.call_id: record for record in table.records()} == closed
+        assert {record.call_id: record for record in table.iter_records()} == closed
         assert packed.calls.keys() == plain.calls.keys() - closed.keys()
-        assert table.closed_calls == sum(not is_ledger_key(key) for key in closed)
-        assert list(table.late_calls()) == [closed[key] for key in sorted(closed) if is_late(closed[key])]
+        assert table.closed_count == sum(not is_ledger_key(key) for key in closed)
+        assert list(table.iter_lingering_calls()) == [
+            closed[key] for key in sorted(closed) if has_lingering_effect(closed[key])
+        ]
         if chance.random() < 0.005:
             packed, table = started(plain)
     assert forgotten == {True, False}
@@ -90,7 +92,7 @@ def test_a_repair_may_give_a_call_an_earlier_time():
     table = MemoryTable()
     for closed_at_ms in (10**9, 5):
         table.put(replace(CLOSED, closed_at_ms=closed_at_ms))
-    assert (table.due(6), table.closed_calls) == ([(5, "7")], 1)
+    assert (table.due(6), table.closed_count) == ([(5, "7")], 1)
 
 
 def test_a_closed_call_needs_little_more_than_its_bytes():
@@ -131,4 +133,4 @@ def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
     log.table(0, b"8", encode_record(replace(CLOSED, call_id="8")))
     log.commit()
     state = start(log).state
-    assert (list(state.partition.calls), state.partition.record("8").call_id, state.calls) == (["7"], "8", 2)
+    assert (list(state.partition.calls), state.partition.record("8").call_id, state.call_count) == (["7"], "8", 2)

@@ -30,24 +30,24 @@ def test_a_partition_that_is_emptied_leaves_its_neighbours(number: int) -> None:
     for table in tables:
         table.fill(rows())
     tables[0].clear()
-    assert tables[0].checkpoint() is None
-    assert not list(tables[0].open_calls())
-    assert tables[1].checkpoint() is not None
-    assert [record.call_id for record in tables[1].open_calls()] == ["7"]
+    assert tables[0].read_checkpoint() is None
+    assert not list(tables[0].iter_open_calls())
+    assert tables[1].read_checkpoint() is not None
+    assert [record.call_id for record in tables[1].iter_open_calls()] == ["7"]
 
 
 def test_a_record_that_is_none_ends_the_process_and_the_next_start_does_not_believe_the_store() -> None:
     store = MemoryStore()
     table = StoredTable(0, store, DECODER)
     table.fill(rows())
-    (record,) = table.open_calls()
+    (record,) = table.iter_open_calls()
     record.closed_at_ms = 5
     table.fill([(b"7", encode_record(record)), (CHECKPOINT_KEY, dict(rows())[CHECKPOINT_KEY])])
     (closed,) = (key for key in store.values if key[4:5] == b"c")
     store.values[closed] = b"damaged"
     with pytest.raises(StoreError, match="The next start fills it"):
         table.recall("7")
-    assert StoredTable(0, store, DECODER).checkpoint() is None
+    assert StoredTable(0, store, DECODER).read_checkpoint() is None
 
 
 def test_a_start_finds_the_closed_calls_with_an_effect_that_may_still_stand() -> None:
@@ -55,7 +55,7 @@ def test_a_start_finds_the_closed_calls_with_an_effect_that_may_still_stand() ->
     checkpoint = dict(rows())[CHECKPOINT_KEY]
     assert log.record.closed_at_ms is not None
     stored.fill([(b"7", encode_record(log.record)), (CHECKPOINT_KEY, checkpoint)])
-    assert list(stored.late_calls()) == [log.record]
+    assert list(stored.iter_lingering_calls()) == [log.record]
     assert stored.recall("7") == log.record
     log.say(timeout(2, Cause.OPERATOR))
     log.say(compensation(3))
@@ -64,17 +64,17 @@ def test_a_start_finds_the_closed_calls_with_an_effect_that_may_still_stand() ->
     )
     stored.commit()
     assert stored.recall("7") == log.record
-    assert list(stored.late_calls()) == []
+    assert list(stored.iter_lingering_calls()) == []
 
 
 def test_a_row_that_a_repair_has_overwritten_is_skipped() -> None:
     """Until Kafka compacts it away it lies in the topic, before the record that counts."""
     stored = StoredTable(0, MemoryStore(), DECODER)
     stored.fill([(b"7", b"somebody else's"), *rows()])
-    assert [record.call_id for record in stored.open_calls()] == ["7"]
+    assert [record.call_id for record in stored.iter_open_calls()] == ["7"]
     stored.fill([*rows(), (b"7", b"somebody else's")])
     with pytest.raises(DecodeError):
-        list(stored.open_calls())
+        list(stored.iter_open_calls())
 
 
 def test_inputs_that_are_gone_are_not_blamed_on_the_store() -> None:
@@ -84,7 +84,7 @@ def test_inputs_that_are_gone_are_not_blamed_on_the_store() -> None:
     log.earliest = 2
     stored = StoredTable(0, store, DECODER)
     with pytest.raises(GapError):
-        Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, stored=stored).run()
+        Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored).run()
     assert store.values == was
 
 
@@ -99,7 +99,5 @@ def test_a_start_reads_the_tables_end_only_though_a_long_transaction_was_aborted
     log.abort()
     monkeypatch.setattr("epochfence.engine.table_topic.TableTopic.load", None)
     stored = StoredTable(0, store, DECODER)
-    recovered = Recovery(
-        0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, stored=stored
-    ).run()
+    recovered = Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored).run()
     assert recovered.state.partition.calls.keys() == {"7"}

@@ -23,4 +23,4 @@ FORMAT = "%s [%s] %s"
 def test_a_lost_connection_is_told_from_one_that_never_was(facility: str, said: str, is_lost: bool) -> None:
     watch = ConnectionWatch()
     watch.log(20, FORMAT, facility, "rdkafka#producer-1", f"[thrd:h:1/1]: {said}")
-    assert (watch.lost is not None) is is_lost
+    assert (watch.replace_reason is not None) is is_lost

@@ -7,8 +7,8 @@ import pytest
 from confluent_kafka import KafkaError, TopicPartition
 
 from epochfence.engine.kafka import fetching
-from epochfence.engine.kafka.fetching import Fetcher, can_be_read
-from epochfence.engine.process.worker import Halts, Worker
+from epochfence.engine.kafka.fetching import Fetcher, probe_readable
+from epochfence.engine.process.worker import HaltedPartitions, Worker
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.timeout_gate import InputEnd
 from epochfence.log.interface import TopicFacts
@@ -53,30 +53,30 @@ class Inbox:
 
 
 def test_the_end_after_a_damaged_batch_is_no_place_to_read_on_from(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "can_be_read", lambda *_: True)
-    monkeypatch.setattr(fetching, "STANDSTILL_S", -1.0)  # it took long to find out
+    monkeypatch.setattr(fetching, "probe_readable", lambda *_: True)
+    monkeypatch.setattr(fetching, "PROCESS_STALL_S", -1.0)  # it took long to find out
     inbox: Any = Inbox(Came(0, END), Came(0, KafkaError._BAD_MSG), Came(1), Came(2, END))
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
     Fetcher(inbox, INPUT_TOPICS, {}).fetch({0: task}, 0.0, lambda: False)
     assert inbox.sought == [0]
-    assert not task.merge.is_at_end(INPUT_TOPICS.index(RESULTS))
+    assert not task.merge.is_drained(INPUT_TOPICS.index(RESULTS))
 
 
 def test_a_cluster_that_does_not_answer_says_nothing_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "_ASK_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(fetching, "_LOOK_S", 0.2)
+    monkeypatch.setattr(fetching, "_REQUEST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(fetching, "_PROBE_TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         config = reader_config(load_settings(), f"127.0.0.1:{silent.getsockname()[1]}")
-        assert can_be_read(config, TopicPartition(RESULTS, 0, 7))
+        assert probe_readable(config, TopicPartition(RESULTS, 0, 7))
 
 
 def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fetching, "DOUBT_S", -1.0)
-    monkeypatch.setattr(fetching, "STANDSTILL_S", 1e9)
+    monkeypatch.setattr(fetching, "SUSPECT_END_WAIT_S", -1.0)
+    monkeypatch.setattr(fetching, "PROCESS_STALL_S", 1e9)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
@@ -85,12 +85,12 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     fetcher = Fetcher(inbox, INPUT_TOPICS, {})
     fetcher.fetch({0: task}, 0.0, lambda: False)
     results = INPUT_TOPICS.index(RESULTS)
-    fetcher.look_at_ends(task)
-    assert not task.merge.has_end(results), "also after the record that waits"
-    task.merge.records(results).clear()
+    fetcher.check_ends(task)
+    assert not task.merge.is_end_marked(results), "also after the record that waits"
+    task.merge.get_records(results).clear()
     for reported, believed in ((2, 2), (9, 9), (-1, 9), (1, 9)):
         inbox.get_watermark_offsets = lambda *_, end=reported, **__: (0, end)
-        assert fetcher.look_at_ends(task)[results] == InputEnd(1, believed)
+        assert fetcher.check_ends(task)[results] == InputEnd(1, believed)
 
 
 def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> None:
@@ -99,15 +99,15 @@ def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> N
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
     worker: Any = Worker.__new__(Worker)
-    worker._tasks, worker._set_aside, worker._halts = {0: task}, {}, Halts(None, None)
+    worker._tasks, worker._suspended_tasks, worker._halted = {0: task}, {}, HaltedPartitions(None, None)
 
     class Revoking(Inbox):
         def consume(self, *_: Any) -> list[Came]:
-            worker._set_tasks_aside()
+            worker._suspend_tasks()
             return super().consume()
 
     Fetcher(Revoking(Came(0), Came(1)), INPUT_TOPICS, {}).fetch(worker._tasks, 0.0, lambda: False)
-    assert worker._set_aside == {0: task}
+    assert worker._suspended_tasks == {0: task}
     assert not task.merge.has_records()
 
 
@@ -117,4 +117,4 @@ def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_ye
     task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
     fetcher = Fetcher(Inbox(Came(0)), INPUT_TOPICS, {})
     fetcher.fetch({0: task}, 0.0, lambda: False)
-    assert fetcher.undecided(task) == 2 + 0 + 2 + 1  # each input ends at offset 2
+    assert fetcher.estimate_backlog(task) == 2 + 0 + 2 + 1  # each input ends at offset 2

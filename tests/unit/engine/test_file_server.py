@@ -54,9 +54,9 @@ def test_after_a_night_without_a_processor_an_old_call_is_overdue(
         monkeypatch.setattr(decider_module, name, lambda clock=clock: clock() + 12 * HOUR_MS)
     with closing(Decider(path, PREFIX, Parameters(), 0)) as decider:
         server = Server(decider, path, None)
-        server._ask_for_overdue()
+        server._queue_timeouts()
         server.close()
-        assert [one.key for _, one in server._said] == [b"7"]
+        assert [one.key for _, one in server._pending_events] == [b"7"]
 
 
 def test_all_clients_that_wait_are_taken_at_once(server: Server, tmp_path: Path) -> None:
@@ -71,21 +71,21 @@ def test_events_that_wait_are_dropped_when_their_client_is_hung_up_on(
     decider: Decider, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client does not find them in the file, and sends them again."""
-    monkeypatch.setattr(server_module, "_MOST_EVENTS", 1)
-    monkeypatch.setattr(server_module, "_UNREAD_MOST_BYTES", 0)
+    monkeypatch.setattr(server_module, "_MAX_BATCH_SIZE", 1)
+    monkeypatch.setattr(server_module, "_MAX_SEND_BUFFER_BYTES", 0)
     with open_socket() as slow, open_socket() as other:
         reach(tmp_path / "agent.epochfence", slow.connect)
         server._accept()
         (client,) = server._clients.values()
         client.connection.setsockopt(SOL_SOCKET, SO_SNDBUF, 1)
         slow.sendall(b"".join(messages.said(said(number, call_id=f"slow {number}")) for number in range(40)))
-        server._attend(client)
-        assert len(server._said) == 40
+        server._service_client(client)
+        assert len(server._pending_events) == 40
         reach(tmp_path / "agent.epochfence", other.connect)
         server._accept()
         another = server._clients[next(one for one in server._clients if one is not client.connection)]
         other.sendall(messages.said(said(1, call_id="other")))
-        server._attend(another)
+        server._service_client(another)
         while client.connection in server._clients:
-            server._decide()
-        assert [one.key for _, one in server._said] == [b"other"]
+            server._decide_next_batch()
+        assert [one.key for _, one in server._pending_events] == [b"other"]

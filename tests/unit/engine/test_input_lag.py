@@ -20,5 +20,5 @@ from epochfence.engine.process.input_lag import InputLag
 def test_the_age_after_50_minutes(end_at, decided_at, expected_s):
     lag = InputLag()
     for second in range(3_001):
-        lag.note_end(end_at(second), decided_at(second), second)
-    assert lag.age_s(decided_at(3_000), 3_000) == expected_s
+        lag.add_sample(end_at(second), decided_at(second), second)
+    assert lag.get_lag_s(decided_at(3_000), 3_000) == expected_s

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import OFFSET_INVALID
 
-from epochfence.engine.kafka.leader_ends import VALID_S, LeaderEnds
-from epochfence.engine.timeout_gate import RESULTS, InputEnd
+from epochfence.engine.kafka.leader_ends import WATERMARK_TTL_S, LeaderEndPoller
+from epochfence.engine.timeout_gate import RESULTS_INDEX, InputEnd
 from epochfence.errors import ClusterError
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -19,9 +19,9 @@ def test_an_answer_without_an_error_and_without_an_offset_is_a_failure():
             future.set_result(SimpleNamespace(offset=OFFSET_INVALID))
         return futures
 
-    leaders = LeaderEnds({}, INPUT_TOPICS)
+    leaders = LeaderEndPoller({}, INPUT_TOPICS)
     leaders._admin = SimpleNamespace(list_offsets=list_offsets)
-    leaders.follow([0], now_s=0)
+    leaders.set_partitions([0], now_s=0)
     with pytest.raises(ClusterError, match=r"no leader has reported the end of compensations\[0\]"):
-        leaders._ask(separately=False)
-    assert leaders.confirm(0, {RESULTS: InputEnd(1, 1)}) == {RESULTS: InputEnd(1, 1, VALID_S)}
+        leaders._fetch_watermarks(separately=False)
+    assert leaders.confirm(0, {RESULTS_INDEX: InputEnd(1, 1)}) == {RESULTS_INDEX: InputEnd(1, 1, WATERMARK_TTL_S)}

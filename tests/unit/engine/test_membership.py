@@ -41,7 +41,7 @@ def test_only_a_twin_is_proved_in_any_order_of_joins_timeouts_and_the_request():
 
 def test_a_question_without_an_answer_leaves_no_client_behind(monkeypatch):
     """A worker collects garbage rarely, so each minute of an outage added four clients with their threads."""
-    monkeypatch.setattr(membership, "_ASK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(membership, "_REQUEST_TIMEOUT_S", 0.1)
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         slot = membership.Membership(load_settings(), f"127.0.0.1:{nobody.getsockname()[1]}", "main-0", lambda: "")

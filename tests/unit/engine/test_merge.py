@@ -17,7 +17,7 @@ def merge_of(*records: tuple[int, int], ended: bool = True) -> Merge:
         merge.offer(number, timestamp_ms, offset, b"7", b"value")
     if ended:
         for number in range(len(INPUT_TOPICS)):
-            merge.reached_end(number)
+            merge.mark_end(number)
     return merge
 
 
@@ -41,22 +41,22 @@ def test_within_an_input_the_offsets_are_the_order_whatever_the_clock_says() -> 
 
 def test_nothing_is_taken_while_one_head_is_unknown() -> None:
     merge = merge_of((TIMEOUTS, 30), (CALLS, 10), ended=False)
-    merge.reached_end(RESULTS)
-    assert merge.waiting_for() == [COMPENSATIONS]
+    merge.mark_end(RESULTS)
+    assert merge.get_blocking_inputs() == [COMPENSATIONS]
     assert merge.take(9) == []
-    merge.reached_end(COMPENSATIONS)
+    merge.mark_end(COMPENSATIONS)
     assert offsets(merge.take(1)) == [1]
 
 
 def test_it_stops_where_an_input_runs_dry_that_may_have_more() -> None:
     """The next result may be older than the timeout that waits."""
     merge = merge_of((RESULTS, 10), (TIMEOUTS, 30), ended=False)
-    merge.reached_end(CALLS)
-    merge.reached_end(COMPENSATIONS)
+    merge.mark_end(CALLS)
+    merge.mark_end(COMPENSATIONS)
     assert offsets(merge.take(9)) == [0]
     merge.offer(RESULTS, 20, 2, b"7", b"in time")
     assert offsets(merge.take(9)) == [2]
-    merge.reached_end(RESULTS)
+    merge.mark_end(RESULTS)
     assert offsets(merge.take(9)) == [1]
 
 
@@ -64,7 +64,7 @@ def test_records_that_are_put_back_come_again_in_the_same_order() -> None:
     merge = merge_of((RESULTS, 10), (RESULTS, 11), (TIMEOUTS, 12), (RESULTS, 13))
     taken = merge.take(9)
     merge.put_back(taken[1:])
-    assert merge.buffered(RESULTS) == (2, 12)
+    assert merge.get_buffer_size(RESULTS) == (2, 12)
     assert merge.take(9) == taken[1:]
 
 
@@ -72,9 +72,9 @@ def test_after_a_clear_everything_is_fetched_again() -> None:
     merge = merge_of((RESULTS, 10), (TIMEOUTS, 12))
     merge.clear([3, 4, 5, 6])
     assert not merge.has_records()
-    assert merge.waiting_for() == [0, 1, 2, 3]
-    assert [merge.position(number) for number in range(4)] == [3, 4, 5, 6]
-    assert merge.buffered(RESULTS) == (0, 0)
+    assert merge.get_blocking_inputs() == [0, 1, 2, 3]
+    assert [merge.get_position(number) for number in range(4)] == [3, 4, 5, 6]
+    assert merge.get_buffer_size(RESULTS) == (0, 0)
 
 
 def test_no_more_is_taken_than_was_asked_for() -> None:
@@ -85,6 +85,6 @@ def test_no_more_is_taken_than_was_asked_for() -> None:
 
 def test_the_position_is_behind_the_newest_record_that_was_offered() -> None:
     merge = merge_of((CALLS, 10), (RESULTS, 20), (RESULTS, 30))
-    assert [merge.position(number) for number in (CALLS, TIMEOUTS, RESULTS)] == [1, 0, 3]
+    assert [merge.get_position(number) for number in (CALLS, TIMEOUTS, RESULTS)] == [1, 0, 3]
     merge.take(9)
-    assert merge.position(RESULTS) == 3
+    assert merge.get_position(RESULTS) == 3

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from confluent_kafka import KafkaError
 
-from epochfence.engine.kafka.consumer_errors import fetch_fault
+from epochfence.engine.kafka.consumer_errors import classify_fetch_error
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.kafka.reader import KafkaHistory, raise_unless_passing
 
@@ -49,7 +49,7 @@ class Told:
 
 def the_processor_says(code: int) -> EpochfenceError | None:
     told: Any = Told(code)
-    return fetch_fault(told)
+    return classify_fetch_error(told)
 
 
 def a_start_says(code: int) -> EpochfenceError | None:

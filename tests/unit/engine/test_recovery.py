@@ -43,7 +43,7 @@ def long_log() -> ShortenedLog:
         log.append(FACTS.input_topics[0], offset, offset, b"7", encode_event(call()))
         task.merge.offer(0, offset, offset, b"7", encode_event(call()))
     for number in range(len(INPUT_TOPICS)):
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
     task.decide(1_000, 0, log)
     task.seal(LATE_MS, log)
     log.commit()
@@ -95,9 +95,9 @@ def test_lost_decisions_are_seen_by_the_groups_offsets_alone() -> None:
 
 def test_offsets_that_name_a_later_checkpoint_tell_of_lost_decisions() -> None:
     log, decoders, outputs = decided_log(), event_decoders(NoLookup()), OutputDecoder(NoLookup())
-    Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, named_seq=3).run()
+    Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, group_seq=3).run()
     with pytest.raises(LogError, match="has seq 3, and the group's offsets were committed after seq 4"):
-        Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, named_seq=4).run()
+        Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, group_seq=4).run()
 
 
 def test_another_partition_count_is_refused() -> None:
@@ -212,7 +212,7 @@ def test_a_record_in_the_wrong_partition_is_decided_misrouted() -> None:
     task = PartitionTask(0, two, Parameters(), event_decoders(NoLookup()), state)
     task.merge.offer(0, 0, 0, elsewhere.encode(), encode_event(call(call_id=elsewhere)))
     for number in range(len(INPUT_TOPICS)):
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
     task.decide(1, 0, log)
     task.seal(0, log)
     log.commit()

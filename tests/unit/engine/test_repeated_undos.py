@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.audit import make_report
 from epochfence.clients.round_trip import new_id
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.remarks import Why
@@ -46,15 +46,15 @@ HISTORIES = {
 def test_only_a_second_undo_counts(name):
     answers, expected = HISTORIES[name]
     archive, paths = MemoryArchive(), BothPaths(Parameters())
-    metrics = Metrics(Health("main-0", Settings.model_construct()))
+    metrics = Metrics(WorkerHealth("main-0", Settings.model_construct()))
     for event in (call(orphans=Orphans.COMPENSATE), timeout(1), *answers):
         archive.say(event)
         paths.decide(arrived(event), 0)
         paths.abort()
         paths.decide(arrived(event), 0)
         paths.commit()
-        metrics.committed(0, paths.committed[-1])
+        metrics.on_commit(0, paths.committed[-1])
 
     assert archive.decisions()[-1].reason == "DOUBLE_COMPENSATION"
-    assert f"epochfence_double_compensations_total {expected}.0" in metrics.exposition("")[0].decode().splitlines()
+    assert f"epochfence_double_compensations_total {expected}.0" in metrics.render("")[0].decode().splitlines()
     assert len(make_report(archive).double_compensations) == expected

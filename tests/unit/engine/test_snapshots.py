@@ -89,15 +89,15 @@ class RandomLog:
             number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
             task.merge.offer(number, now_ms, task.next_offsets[number], event.call_id.encode(), encode_event(event))
             for number in range(4):
-                task.merge.reached_end(number)
+                task.merge.mark_end(number)
             task.decide(1, now_ms, self.log)
         task.seal(now_ms, self.log)
         if aborts:
             self.log.abort()
-            task.undo()
+            task.abort()
         else:
             self.log.commit(now_ms)
-            task.committed()
+            task.on_commit()
 
     def headers(self):
         return [record.snapshot for record in self.records if isinstance(record, RecordWithSnapshot)]
@@ -200,11 +200,11 @@ def test_a_search_behind_a_long_last_transaction_reads_little_more_than_that(mon
         for offset in range(first, first + 2_500):
             task.merge.offer(0, 1, offset, b"key", b"undecodable")
         for number in range(4):
-            task.merge.reached_end(number)
+            task.merge.mark_end(number)
         task.decide(2_500, 1, log)
         task.seal(1, log)
         log.commit(1)
-        task.committed()
+        task.on_commit()
     counts, read = [], log.read
     monkeypatch.setattr(log, "read", lambda topic, start, end: counts.append(end - start) or read(topic, start, end))
     assert newest_snapshot(log, TOPIC, DECODER, log.bounds(TOPIC)).snapshot.seq == 5_000

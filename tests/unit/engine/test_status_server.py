@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from epochfence.engine.process import status_server
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.status_server import MAX_CONNECTIONS, StatusServer, address
+from epochfence.engine.process.status_server import MAX_CONNECTIONS, StatusServer, parse_worker_address
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
 from tests.support.processes.status import asked, get, samples
@@ -23,8 +23,8 @@ SETTINGS = Settings()
 
 @pytest.fixture
 def server() -> Iterator[StatusServer]:
-    metrics = Metrics(Health("main-0", SETTINGS))
-    server = StatusServer("127.0.0.1", 0, metrics.health, metrics.exposition)
+    metrics = Metrics(WorkerHealth("main-0", SETTINGS))
+    server = StatusServer("127.0.0.1", 0, metrics.health, metrics.render)
     server.start()
     yield server
     server.close()
@@ -122,11 +122,11 @@ def test_a_loop_that_does_not_turn_is_neither_live_nor_ready(
     server: StatusServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     health = server.health
-    health.assigned([3])
-    health.restored(3)
-    health.decides()
+    health.on_assigned([3])
+    health.on_restored(3)
+    health.on_ready()
     assert asked(server.port, "/ready") == (200, {"ready": True, "slot": "main-0", "partitions": [3]})
-    stopping = health.turning(lambda: False)
+    stopping = health.with_heartbeat(lambda: False)
     now_s = time.monotonic()
     monkeypatch.setattr("epochfence.engine.process.health.now_s", lambda: now_s + 149)
     assert asked(server.port, "/live")[0] == 200
@@ -145,23 +145,23 @@ def test_one_that_aborts_for_ever_is_not_ready_at_once_and_not_live_after_a_minu
     health, now_s = server.health, 0.0
     began_s = float(round(time.monotonic()))  # whole, so that 60 s later is not a little more than 60 s
     monkeypatch.setattr("epochfence.engine.process.health.now_s", lambda: began_s + now_s)
-    turn = health.turning(lambda: False)
-    health.assigned([])
-    health.decides()
+    turn = health.with_heartbeat(lambda: False)
+    health.on_assigned([])
+    health.on_ready()
     for now_s in range(0, 61, 10):  # noqa: B007 - the clock reads it
         turn()
-        health.aborted("the cluster said no")
+        health.on_abort("the cluster said no")
         status, said = asked(server.port, "/ready")
         assert (status, said["why"]) == (503, ["the last transaction was aborted: the cluster said no"])
         assert asked(server.port, "/live")[0] == 200
     now_s = 70
-    health.aborted("the cluster said no")
+    health.on_abort("the cluster said no")
     status, said = asked(server.port, "/live")
     assert status == 503
     assert "aborted for 60 s (the cluster said no)" in said["why"]
-    health.committed()
+    health.on_commit()
     assert (asked(server.port, "/live")[0], asked(server.port, "/ready")[0]) == (200, 200)
-    health.aborted("its partitions are another's now")
+    health.on_abort("its partitions are another's now")
     now_s += 31  # and nothing came after it
     assert (asked(server.port, "/live")[0], asked(server.port, "/ready")[0]) == (200, 200)
 
@@ -177,7 +177,7 @@ def test_one_that_aborts_for_ever_is_not_ready_at_once_and_not_live_after_a_minu
     ],
 )
 def test_worker_k_has_the_port_plus_k(told: str, worker: int, listens: tuple[str, int]) -> None:
-    assert address(load_settings(metrics_address=told).metrics_address, worker) == listens
+    assert parse_worker_address(load_settings(metrics_address=told).metrics_address, worker) == listens
 
 
 @pytest.mark.parametrize("told", ["9464", "host", "host:", ":1", "host:123456", "a b:1", "http://h:1", "::1:9464"])
@@ -188,6 +188,6 @@ def test_an_address_that_is_none_is_refused(told: str) -> None:
 
 def test_a_port_beyond_the_last_is_refused() -> None:
     with pytest.raises(UsageError, match="worker 1 would have port 65536"):
-        address("127.0.0.1:65535", 1)
+        parse_worker_address("127.0.0.1:65535", 1)
     with pytest.raises(UsageError, match="port 99999"):
-        address("127.0.0.1:99999", 0)
+        parse_worker_address("127.0.0.1:99999", 0)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, table_transactions
+from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, split_table_rewrite
 from epochfence.engine.recovery_at_start import TableRewrite
 from epochfence.log.interface import TABLE_MAX_BEHIND
 from epochfence.log.running_hash import START
@@ -44,7 +44,7 @@ def rewrite(record: CallRecord | None, count: int) -> TableRewrite:
 def test_the_checkpoint_is_away_while_the_table_is_only_in_part_there(
     record: CallRecord | None, count: int, transactions: int
 ) -> None:
-    made = list(table_transactions(rewrite(record, count)))
+    made = list(split_table_rewrite(rewrite(record, count)))
     assert len(made) == transactions
     pairs = [pair for transaction in made for pair in transaction]
     value = None if record is None else encode_record(record)

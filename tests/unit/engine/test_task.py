@@ -48,7 +48,7 @@ def offer(task: PartitionTask) -> None:
     for timestamp_ms, (number, offset, event) in enumerate(said):
         task.merge.offer(number, timestamp_ms, offset, KEY, encode_event(event))
     for number in range(len(INPUT_TOPICS)):
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
 
 
 def end_transaction(task: PartitionTask, log: MemoryLog) -> None:
@@ -61,7 +61,7 @@ def after_a_commit() -> tuple[PartitionTask, MemoryLog]:
     task = task_of(log)
     task.decide(9, 0, log)
     end_transaction(task, log)
-    task.committed()
+    task.on_commit()
     return task, log
 
 
@@ -86,12 +86,12 @@ def test_a_commit_tells_each_decision_once_whatever_was_aborted_before() -> None
     task.decide(9, 0, log)
     task.seal(9, log)
     log.abort()
-    task.undo()
+    task.abort()
     offer(task)
     task.decide(9, 0, log)
     end_transaction(task, log)
-    committed = task.committed()
-    assert committed.decided == Counter(
+    committed = task.on_commit()
+    assert committed.decision_counts == Counter(
         {
             (Verdict.OPEN, Reason.NONE, False): 1,
             (Verdict.FENCE, Reason.NONE, False): 1,
@@ -99,13 +99,13 @@ def test_a_commit_tells_each_decision_once_whatever_was_aborted_before() -> None
             (Verdict.REJECT, Reason.DUPLICATE, False): 1,
         }
     )
-    assert list(committed.ended.changed) == ["7"]
+    assert list(committed.table_changes.changed) == ["7"]
 
 
 def test_a_commit_in_which_it_had_no_part_tells_it_nothing() -> None:
     """A worker commits for all its tasks, and tells each."""
     task, _ = after_a_commit()
-    assert task.committed() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
+    assert task.on_commit() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
 
 
 def test_a_table_is_behind_also_where_no_call_was_changed() -> None:
@@ -115,7 +115,7 @@ def test_a_table_is_behind_also_where_no_call_was_changed() -> None:
     assert task.decide(9, 0, log) == 1
     task.seal(9, log, with_table=False)
     log.commit()
-    task.committed()
+    task.on_commit()
     assert task.is_table_behind
     assert task.seal(9, log) == 0
     log.commit()
@@ -130,18 +130,18 @@ def test_postponed_table_rows_come_with_a_later_transaction_or_alone() -> None:
     assert task.decide(1, 0, log) == 1
     assert task.seal(9, log, with_table=False) == 0
     log.commit()
-    task.committed()
+    task.on_commit()
     assert (task.is_table_behind, table) == (True, [])
 
     task.decide(9, 0, log)  # aborted with the table in it: that is taken back too
     assert task.seal(9, log) == 1
     log.abort()
-    task.undo()
+    task.abort()
     assert (task.is_table_behind, table) == (True, [])
 
     assert task.seal(9, log) == 1  # nothing decided: alone
     log.commit()
-    assert task.committed() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
+    assert task.on_commit() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
     assert not task.is_table_behind
     assert [record.key for record in table] == [CHECKPOINT_KEY, KEY, CHECKPOINT_KEY]
     assert table[0].value is None, "a part of the table has no checkpoint"

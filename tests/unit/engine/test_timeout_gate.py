@@ -25,12 +25,12 @@ class Inputs:
 
     def fetch(self, event, at_ms):
         number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
-        self.merge.offer(number, at_ms, self.merge.position(number), event.call_id.encode(), encode_event(event))
+        self.merge.offer(number, at_ms, self.merge.get_position(number), event.call_id.encode(), encode_event(event))
 
     def take(self, results=(0, 0), compensations=(0, 0), now_s=0):
         """The timestamps of the records that may be decided. An input is (last stable offset, high watermark)."""
         for number in range(4):
-            self.merge.reached_end(number)
+            self.merge.mark_end(number)
         ends = {RESULTS: InputEnd(*results), COMPENSATIONS: InputEnd(*compensations)}
         self.expired += self.gate.update(ends, now_s, MAX_WAIT_S)
         return [record.timestamp_ms for record in self.merge.take(99)]
@@ -43,7 +43,7 @@ def test_a_timeout_keeps_its_place_among_hidden_results_while_other_events_go_on
     inputs.fetch(builders.call(), 30)
     inputs.fetch(builders.compensation(2), 40)
     assert inputs.take(results=(0, 2)) == [30, 40]
-    assert not inputs.merge.has_free_records()
+    assert not inputs.merge.has_available_records()
     inputs.fetch(builders.result(1), 10)
     inputs.fetch(builders.result(1), 25)
     assert inputs.take(results=(3, 3)) == [10, 20, 25]

@@ -57,10 +57,10 @@ def test_the_offsets_of_a_short_transaction_go_before_its_records() -> None:
     transactions.produce("decisions", 1, b"k", b"v")
     transactions.produce("table", 1, b"k", None)
     assert told == []
-    assert (transactions.records, transactions.bytes) == (2, 3)
+    assert (transactions.record_count, transactions.size_bytes) == (2, 3)
     transactions.commit(OFFSETS, None)
     assert told == ["begin", "offsets", "decisions[1]", "table[1]", "commit"]
-    assert (transactions.records, transactions.bytes) == (0, 0)
+    assert (transactions.record_count, transactions.size_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize(("count", "size"), [(2_001, 10), (3, 1 << 19)])
@@ -77,7 +77,7 @@ def test_a_long_one_is_handed_over_as_it_grows(count: int, size: int) -> None:
 def test_a_long_one_begins_with_the_offsets_as_they_stand() -> None:
     """While they are pending, another owner of the partitions waits for its end."""
     transactions, told = recorded()
-    transactions.place = lambda: (OFFSETS, None)
+    transactions.get_offsets_and_group = lambda: (OFFSETS, None)
     write(transactions, 2_001)
     transactions.commit(OFFSETS, None)
     assert told[:3] == ["begin", "offsets", "table[0]"]
@@ -110,24 +110,24 @@ def test_early_offsets_are_sent_again_only_if_they_must_be_exact_or_are_old(monk
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     transactions, told = recorded()
     transactions.produce("decisions", 1, b"k", b"v")
-    transactions.begin_with(OFFSETS, None)
+    transactions.begin_with_offsets(OFFSETS, None)
     transactions.produce("decisions", 2, b"k", b"v")
     now_s += stood_still_s
-    transactions.commit(OFFSETS, None, may_lag=may_lag)
+    transactions.commit(OFFSETS, None, offsets_may_lag=may_lag)
     assert told == ["begin", "offsets", "decisions[1]", "decisions[2]", *["offsets"] * again, "commit"]
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
 def test_early_offsets_do_not_count_for_the_next_transaction(is_aborted):
     transactions, told = recorded()
-    transactions.begin_with(OFFSETS, None)
+    transactions.begin_with_offsets(OFFSETS, None)
     if is_aborted:
         transactions.abort()
     else:
-        transactions.commit(OFFSETS, None, may_lag=True)
+        transactions.commit(OFFSETS, None, offsets_may_lag=True)
     told.clear()
     write(transactions, 1)
-    transactions.commit(OFFSETS, None, may_lag=True)
+    transactions.commit(OFFSETS, None, offsets_may_lag=True)
     assert told == ["begin", "offsets", "table[0]", "commit"]
 
 
@@ -135,7 +135,7 @@ def test_records_of_an_aborted_transaction_are_not_in_the_next() -> None:
     transactions, told = recorded()
     transactions.produce("decisions", 1, b"k", b"v")
     transactions.abort()
-    assert (told, transactions.records) == ([], 0)
+    assert (told, transactions.record_count) == ([], 0)
     transactions.produce("decisions", 2, b"k", b"v")
     transactions.commit(OFFSETS, None)
     assert told == ["begin", "offsets", "decisions[2]", "commit"]
@@ -148,7 +148,7 @@ def test_nothing_is_written_for_a_group_that_has_gone_on_without_us() -> None:
     with pytest.raises(TransactionAbortedError):
         transactions.commit(OFFSETS, None)
     assert told == ["begin", "offsets", "abort", "init"], "and another producer has the id"
-    assert transactions.records == 0
+    assert transactions.record_count == 0
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_nothing_is_done_under_an_id_that_may_be_anothers(step: str) -> None:
     transactions.produce("decisions", 1, b"k", b"v")
     with pytest.raises(FencedError):
         transactions.commit(OFFSETS, None)
-    transactions.leave()
+    transactions.close()
     assert told[-1] == step
 
 
@@ -230,7 +230,7 @@ def test_one_that_is_far_too_long_is_written_again_with_more_time() -> None:
     transactions = Transactions(opened, {"transaction.timeout.ms": 10_000}, 10_000)  # type: ignore[arg-type]
     with pytest.raises(TransactionAbortedError, match="given more time"):
         write(transactions, 200_001)
-    assert (transactions.records, timeouts) == (0, [10_000, 900_000])
+    assert (transactions.record_count, timeouts) == (0, [10_000, 900_000])
     write(transactions, 1)
     transactions.commit(OFFSETS, None)
     write(transactions, 200_001)

@@ -83,8 +83,8 @@ def test_a_pattern_that_times_out_leaves_the_doubt(monkeypatch):
         monkeypatch.setattr(f"{function.__module__}.matches", times_out)
     tool = ToolConfig(undo="delete", doubtful="slow", undo_failed="slow", absent="slow")
     assert {declared_evidence("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
-    assert not had_no_effect(lookup("!words").answer, tool)
-    assert failure_of_undo(tool, lookup("words").answer) == "words"
+    assert not had_no_effect(lookup("!words").response, tool)
+    assert failure_of_undo(tool, lookup("words").response) == "words"
 
 
 def test_a_question_of_the_server_is_no_effect():
@@ -108,7 +108,7 @@ async def test_a_lookup_by_a_switch_has_no_control(proxy):
 @pytest.mark.parametrize(("edge", "is_timeout"), [(2_000, True), (2_001, False)])
 def test_a_timeout_counts_within_2_000_characters_of_either_end(edge, is_timeout):
     for error in ("timed out".rjust(edge).ljust(4_001), "timed out".ljust(edge).rjust(4_001)):
-        assert had_no_effect(lookup(f"!{error}").answer, ToolConfig()) != is_timeout
+        assert had_no_effect(lookup(f"!{error}").response, ToolConfig()) != is_timeout
 
 
 @pytest.mark.parametrize(("quotations", "is_timeout"), [(100, False), (101, True)])
@@ -124,7 +124,7 @@ def test_a_secret_is_masked_in_answers_from_four_characters_on(secret, is_masked
 
 
 def test_long_errors_answers_and_arguments_are_cut_for_the_model():
-    assert error_of(lookup("!" + "#" * 1_001).answer) == "#" * 1_000
+    assert error_of(lookup("!" + "#" * 1_001).response) == "#" * 1_000
     assert model_messages.has_succeeded(text("#" * 1_001)["result"]).count("#") == 1_000
     assert ["…" in model_messages.note("put", "#" * (size - 2), "") for size in (300, 301)] == [False, True]
 
@@ -133,7 +133,7 @@ def test_long_errors_answers_and_arguments_are_cut_for_the_model():
     "result", [{"structuredContent": {"id": "A1"}}, {"content": [{"type": "image", "data": "AA"}]}]
 )
 def test_a_record_without_text_is_not_an_empty_answer(result):
-    found, control = Lookup({}, ServerAnswer({"result": result}, b"")), Lookup({}, lookup("").answer)
+    found, control = Lookup({}, ServerAnswer({"result": result}, b"")), Lookup({}, lookup("").response)
     assert compared_evidence(found, control, matches_config=False).name == "PRESENT"
 
 
@@ -141,7 +141,7 @@ def test_a_lost_connection_of_a_bridge_is_in_doubt_only_as_a_protocol_error():
     assert not had_no_effect(
         ServerAnswer({"error": {"code": -32000, "message": "Connection closed"}}, b""), ToolConfig()
     )
-    assert had_no_effect(lookup("!Connection closed").answer, ToolConfig())
+    assert had_no_effect(lookup("!Connection closed").response, ToolConfig())
 
 
 def test_a_secret_that_contains_another_is_masked_whole_and_other_values_stay():

@@ -116,14 +116,14 @@ def test_it_stays_live_through_a_long_outage_and_stops_on_request(kafka):
     live = []
     kafka.before("fetch decisions", ClusterError("down"))
     kafka.before("sleep", lambda: kafka.before("offsets decisions", *[OUTAGE] * 201), *[None] * 199)
-    kafka.before("sleep", lambda: live.append(kafka.statuses[0].live().good), kafka.stop)
+    kafka.before("sleep", lambda: live.append(kafka.statuses[0].live().ok), kafka.stop)
     kafka.publish(follow=True)
     assert (live, kafka.requests["sleep"], kafka.requests["fetch decisions"]) == ([True], 202, 1)
 
 
 def test_it_stays_live_on_an_idle_log(kafka):
     live = []
-    kafka.follow(lambda: kafka.advance(301), lambda: live.append(kafka.statuses[0].live().good))
+    kafka.follow(lambda: kafka.advance(301), lambda: live.append(kafka.statuses[0].live().ok))
     assert live == [True]
 
 

@@ -29,7 +29,7 @@ def clock(monkeypatch):
 def status(clock):
     status = module.PublisherStatus()
     status.note_start("decisions", {0: 0})
-    assert not status.ready().good
+    assert not status.ready().ok
     status.note_published({})
     return status
 
@@ -45,7 +45,7 @@ def test_a_publisher_that_keeps_up_with_steady_traffic_has_a_short_lag(status, c
         status.note_published({0: 100 * second - 5})
         status.note_ends({0: 100 * second})
     assert lag(status) == (5, 1)
-    assert status.ready().good
+    assert status.ready().ok
 
 
 def test_decisions_that_are_read_lag_until_their_outcomes_are_written(status, clock):
@@ -56,15 +56,15 @@ def test_decisions_that_are_read_lag_until_their_outcomes_are_written(status, cl
     assert (lag(status), status.ready().body["why"]) == ((3, 200), ["no WRITE"])
     status.note_published({0: 3})
     status.note_ends({0: 3})
-    assert (lag(status), status.ready().good) == ((0, 0), True)
+    assert (lag(status), status.ready().ok) == ((0, 0), True)
 
 
 def test_a_silent_cluster_fails_readiness_and_only_a_stuck_loop_fails_liveness(status, clock):
     status.note_ends({0: 0})
     clock.now_s = 400
-    assert not status.live().good
+    assert not status.live().ok
     status.with_heartbeat(lambda: False)()
-    assert (lag(status), status.ready().good, status.live().good) == ((None, 400), False, True)
+    assert (lag(status), status.ready().ok, status.live().ok) == ((None, 400), False, True)
 
 
 def test_only_a_chosen_port_that_is_taken_stops_the_start(status, monkeypatch, caplog):
@@ -84,8 +84,8 @@ def test_only_a_chosen_port_that_is_taken_stops_the_start(status, monkeypatch, c
 def test_a_loop_may_pause_for_five_minutes(status, clock, after_s, good):
     clock.now_s = after_s
     status.note_ends({0: 0})
-    assert (status.live().good, status.live().body["live"]) == (good, good)
-    assert (status.ready().good, status.ready().body["ready"]) == (good, good)
+    assert (status.live().ok, status.live().body["live"]) == (good, good)
+    assert (status.ready().ok, status.ready().body["ready"]) == (good, good)
 
 
 @pytest.mark.parametrize(("after_s", "good"), [(30, True), (30.1, False)])
@@ -93,7 +93,7 @@ def test_the_cluster_may_be_silent_for_thirty_seconds(status, clock, after_s, go
     clock.now_s = 100
     status.note_ends({0: 4})
     clock.now_s += after_s
-    assert (status.ready().good, lag(status)[0]) == (good, 4 if good else None)
+    assert (status.ready().ok, lag(status)[0]) == (good, 4 if good else None)
 
 
 def test_lag_is_never_negative_and_does_not_grow_by_reading_again(status):
@@ -164,7 +164,7 @@ def test_both_topics_have_metrics_until_an_error_ends_the_server_and_its_threads
     kafka.cancel("a")
     kafka.publish()
     kafka.cancel("b")
-    monkeypatch.setattr(module, "ASK_EVERY_S", 0.01)
+    monkeypatch.setattr(module, "OFFSET_POLL_INTERVAL_S", 0.01)
     lines = ("records_total 1.0", 'lag_records{partition="0"} 2.0')
     expected = {f"epochfence_publisher_{topic}{line}" for topic in ("", "decisions_") for line in lines}
     before = set(threading.enumerate())

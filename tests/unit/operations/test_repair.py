@@ -9,8 +9,8 @@ import pytest
 
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import CLAIMS, FindingKind
-from epochfence.engine.process.assignment import table_transactions
-from epochfence.engine.recovery_at_start import Recovered, Recovery
+from epochfence.engine.process.assignment import split_table_rewrite
+from epochfence.engine.recovery_at_start import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
 from epochfence.log.interface import TopicFacts
@@ -39,8 +39,8 @@ CALLS, TIMEOUTS, RESULTS, _ = FACTS.input_topics
 NO_GROUP = (0, 0, 0, 0)
 
 
-def start(log: GappedLog) -> Recovered:
-    return Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS, NO_GROUP, named_seq=0).run()
+def start(log: GappedLog) -> RecoveryResult:
+    return Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS, NO_GROUP, group_seq=0).run()
 
 
 def decide(log: GappedLog) -> None:
@@ -50,7 +50,7 @@ def decide(log: GappedLog) -> None:
     for number, topic in enumerate(FACTS.input_topics):
         for record in log.read(topic, task.next_offsets[number], log.ends[topic]):
             task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
-        task.merge.reached_end(number)
+        task.merge.mark_end(number)
     task.decide(1_000, NOW_MS, log)
     task.seal(NOW_MS, log)
     log.commit()
@@ -282,7 +282,7 @@ def decide_after_completing(log: GappedLog) -> None:
     """As a processor does: it completes the table first, where a start says what it lacks."""
     rewrite = start(log).rewrite
     if rewrite is not None:
-        for transaction in table_transactions(rewrite):
+        for transaction in split_table_rewrite(rewrite):
             for key, value in transaction:
                 log.table(0, key, value)
             log.commit()

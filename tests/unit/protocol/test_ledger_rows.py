@@ -8,7 +8,7 @@ from epochfence.audit.last_writer import last_writer_wins
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.audit.what_if import Change, what_if
-from epochfence.engine.closed_calls_on_disk import StoredTable, keep
+from epochfence.engine.closed_calls_on_disk import StoredTable, write_to_store
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.invariants import InvariantError, check_ledger_step
@@ -189,7 +189,7 @@ def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_
     def stored(*events, at_ms):
         decide(partition, *events, at_ms=at_ms)
         ended = partition.end_transaction(None)
-        keep(table, ended, archive.decisions()[0].checkpoint)
+        write_to_store(table, ended, archive.decisions()[0].checkpoint)
         partition.commit()
         return ended.forgotten
 
@@ -197,11 +197,11 @@ def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_
         stored(append(keep_ms=10**6), at_ms=at_ms)
     stored(head(), at_ms=1_500)
     stored(call(arguments=None, occurred_at_ms=2_000), result(1, incarnation=4, payload=b""), at_ms=2_000)
-    assert (table.closed_calls, partition.calls) == (1, {})
+    assert (table.closed_count, partition.calls) == (1, {})
     assert stored(head(), at_ms=2_101) == ["7"]
-    assert (table.closed_calls, sum(key[4:5] == b"t" for key in store.values)) == (0, 1)
+    assert (table.closed_count, sum(key[4:5] == b"t" for key in store.values)) == (0, 1)
     assert stored(head(), at_ms=10**6 + 1_103) == [KEY]
-    assert (table.closed_calls, len(store.values)) == (0, 1)
+    assert (table.closed_count, len(store.values)) == (0, 1)
 
 
 @pytest.mark.parametrize(

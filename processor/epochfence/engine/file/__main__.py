@@ -17,10 +17,10 @@ def main() -> None:
         os._exit(0)
     # Called first, so that it also speeds up the imports.
     spare_the_collector()
-    from epochfence.engine.file.background import decide_in_background
+    from epochfence.engine.file.background import run_in_background
 
-    path, lock, options = sys.argv[1:]
-    decide_in_background(path, int(lock), options)
+    path, lock_fd, options = sys.argv[1:]
+    run_in_background(path, int(lock_fd), options)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ The parameters of `truncate_partition` and `sweep_retained` after `decoder` are 
 
 from collections.abc import Callable
 
-from epochfence.engine.closed_calls_on_disk import is_late
+from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import LogError
 from epochfence.log import open_work
 from epochfence.log.archive_marks import needs_only_newest_entry
@@ -21,32 +21,34 @@ from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, led
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_checkpoint, is_ledger_row
 from epochfence.wire.routing import partition_of
 
-_FORGET_AT_ONCE = 5_000
-_SWEEP_AT_ONCE = 2_000
-_LEDGER = PREFIX.encode()
+_EXPIRE_BATCH_SIZE = 5_000
+_SWEEP_BATCH_SIZE = 2_000
+_LEDGER_KEY_PREFIX = PREFIX.encode()
 
 
-def needs_of_open_work(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> list[open_work.Need]:
+def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> list[open_work.Need]:
     """Return the dependencies of open calls on records older than `cutoff_ms`, oldest first."""
-    count = log.facts.partition_count
+    partition_count = log.facts.partition_count
     open_calls = []
     retention_ms = 0
-    for number in range(count):
-        for key, value, _ in log.in_table(number, "closed_at_ms IS NULL"):
+    for partition in range(partition_count):
+        for key, value, _ in log.in_table(partition, "closed_at_ms IS NULL"):
             if key == CHECKPOINT_KEY:
                 retention_ms = max(retention_ms, decoder.checkpoint(value).retention_ms)
             else:
                 open_calls.append(decoder.record(value))
     table = {}
     for call in open_calls:
-        for wanted in open_work.keys_to_look_up(call):
-            number = partition_of(wanted.removeprefix(key_in_table("")).encode(), count)
-            for _, value, _ in log.in_table(number, '"key" = ?', wanted.encode()):
-                table[wanted] = decoder.record(value)
-    return [need for need in open_work.needs(open_calls, table, retention_ms) if need.since_ms < wanted_ms]
+        for table_key in open_work.keys_to_look_up(call):
+            partition = partition_of(table_key.removeprefix(key_in_table("")).encode(), partition_count)
+            for _, value, _ in log.in_table(partition, '"key" = ?', table_key.encode()):
+                table[table_key] = decoder.record(value)
+    return [
+        dependency for dependency in open_work.needs(open_calls, table, retention_ms) if dependency.since_ms < cutoff_ms
+    ]
 
 
-def safe_to_forget_before_ms(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> int:
+def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> int:
     """Return the latest stream time, at most `cutoff_ms`, before which every closed call may expire.
 
     Expiry goes by closing time alone, so any of these also blocks the expiry of all later calls:
@@ -54,71 +56,73 @@ def safe_to_forget_before_ms(log: LogFile, decoder: OutputDecoder, wanted_ms: in
     - a call or ledger that is newer than its closing time suggests, because stream time stalls after a clock jump
     - a closed call or ledger that an open call depends on
     """
-    times, doubtful = [wanted_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
-    times += [need.since_ms for need in needs_of_open_work(log, decoder, wanted_ms)]
-    for number in range(log.facts.partition_count):
-        for key, value, closed_at_ms in log.in_table(number, doubtful, wanted_ms):
+    limits_ms, condition = [cutoff_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
+    limits_ms += [dependency.since_ms for dependency in find_open_call_dependencies(log, decoder, cutoff_ms)]
+    for partition in range(log.facts.partition_count):
+        for key, value, closed_at_ms in log.in_table(partition, condition, cutoff_ms):
             # A recent `time_ms` is not conclusive, because a state query also rewrites the call's row.
             record = decoder.record(value)
-            if is_late(record) or is_ledger_row(key) or record.live_since_ms >= wanted_ms:
-                times.append(closed_at_ms or 0)
-    return min(times)
+            if has_lingering_effect(record) or is_ledger_row(key) or record.live_since_ms >= cutoff_ms:
+                limits_ms.append(closed_at_ms or 0)
+    return min(limits_ms)
 
 
-def next_step_ms(log: LogFile, before_ms: int) -> int:
+def find_batch_cutoff_ms(log: LogFile, before_ms: int) -> int:
     """Return a cutoff, at most `before_ms`, that expires few enough calls for one transaction."""
-    times = (log.closed_at_ms(number, _FORGET_AT_ONCE) for number in range(log.facts.partition_count))
-    return min([before_ms, *(time_ms + 1 for time_ms in times if time_ms is not None)])
+    limits_ms = (log.closed_at_ms(partition, _EXPIRE_BATCH_SIZE) for partition in range(log.facts.partition_count))
+    return min([before_ms, *(time_ms + 1 for time_ms in limits_ms if time_ms is not None)])
 
 
-def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str) -> OrderResult:
+def truncate_partition(
+    log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str
+) -> OrderResult:
     """Delete a partition's records before offset `to` of `decisions`. They must be archived in `folder`.
 
     `chain` is the archive's hash chain value at that offset, in hex. Raises LogError if the log's differs.
     """
     with log.transaction():
         if to > log.begin("decisions", number):
-            last = next(log.rows("decisions", number, to - 1, to), None)
-            checkpoint = None if last is None else decoder.glance(last[3]).checkpoint
+            last_row = next(log.rows("decisions", number, to - 1, to), None)
+            checkpoint = None if last_row is None else decoder.glance(last_row[3]).checkpoint
             if checkpoint is None or checkpoint.chain.decisions.hex() != chain or to >= log.end("decisions", number):
                 raise LogError(f"{folder} does not have the decisions of partition {number}. Nothing was deleted")
             ends = [*(position.next_offset for position in checkpoint.inputs), to]
-            log.drop(number, dict(zip(PACKED_TOPICS, ends, strict=True)), _needed(log, decoder, number))
+            log.drop(number, dict(zip(PACKED_TOPICS, ends, strict=True)), _make_retention_filter(log, decoder, number))
             log.note(checkpoint_note(number), encode_checkpoint(checkpoint).hex())
         log.note(FOLDER_NOTE, folder)
     return OrderResult(False)
 
 
-def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> OrderResult:
+def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> OrderResult:
     """Delete one batch of unneeded retained records from offset `start`. The result is the offset to resume at."""
     with log.transaction():
-        needed, count, gone = _needed(log, decoder, number), 0, []
+        is_needed, count, unneeded_offsets = _make_retention_filter(log, decoder, number), 0, []
         for row in log.rows(topic, number, start, log.begin(topic, number)):
             count, start = count + 1, row[0] + 1
-            if not needed(topic, row):
-                gone.append(row[0])
-            if count == _SWEEP_AT_ONCE:
+            if not is_needed(topic, row):
+                unneeded_offsets.append(row[0])
+            if count == _SWEEP_BATCH_SIZE:
                 break
-        log.delete_kept(topic, number, gone)
-    return OrderResult(count == _SWEEP_AT_ONCE, start)
+        log.delete_kept(topic, number, unneeded_offsets)
+    return OrderResult(count == _SWEEP_BATCH_SIZE, start)
 
 
-def _needed(log: LogFile, decoder: OutputDecoder, number: int) -> Callable[[str, Row], bool]:
+def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int) -> Callable[[str, Row], bool]:
     """Return a predicate for rows to retain: all records of calls in the table, and the entries of ledgers in it."""
 
-    def needed(topic: str, row: Row) -> bool:
+    def is_needed(topic: str, row: Row) -> bool:
         key = row[2] or b""
-        if log.is_in_table(number, key):
+        if log.is_in_table(partition, key):
             return True
-        if topic != "decisions" or not key.startswith(_LEDGER):
+        if topic != "decisions" or not key.startswith(_LEDGER_KEY_PREFIX):
             return False
-        found = log.in_table(number, '"key" = ?', key_in_table("").encode() + key)
-        answer = ledger_answer(decoder.decision(row[3])) if found else None
-        if answer is None or answer.body is None:
+        ledger_rows = log.in_table(partition, '"key" = ?', key_in_table("").encode() + key)
+        response = ledger_answer(decoder.decision(row[3])) if ledger_rows else None
+        if response is None or response.body is None:
             return False
-        ledger = ledger_of(decoder.record(found[0][1]))
-        if needs_only_newest_entry(PREFIX + answer.name):
-            return answer.ledger.newest_seq == ledger.newest_seq
-        return answer.ledger.incarnation == ledger.incarnation
+        ledger = ledger_of(decoder.record(ledger_rows[0][1]))
+        if needs_only_newest_entry(PREFIX + response.name):
+            return response.ledger.newest_seq == ledger.newest_seq
+        return response.ledger.incarnation == ledger.incarnation
 
-    return needed
+    return is_needed

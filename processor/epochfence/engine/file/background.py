@@ -9,7 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.engine.file.run import decide_on
+from epochfence.engine.file.run import run_file_processor
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import EpochfenceError
 from epochfence.log.file.options import ProcessorOptions
@@ -19,9 +19,9 @@ from epochfence.logger import WARNING, Log, configure_logs_later
 
 log = Log()
 
-LINGER_S = 5.0
+IDLE_TIMEOUT_S = 5.0
 """How long the processor outlives its last client, so that a rerun script can reuse it."""
-_MOST_BYTES = 1 << 20
+_MAX_ERROR_FILE_BYTES = 1 << 20
 
 
 class _ErrorFile:
@@ -32,7 +32,7 @@ class _ErrorFile:
 
     def write(self, text: str) -> int:
         try:
-            is_full = self._path.exists() and self._path.stat().st_size > _MOST_BYTES
+            is_full = self._path.exists() and self._path.stat().st_size > _MAX_ERROR_FILE_BYTES
             with self._path.open("w" if is_full else "a", encoding="utf-8") as file:
                 return file.write(text)
         except OSError:
@@ -43,31 +43,38 @@ class _ErrorFile:
         """Do nothing, because nothing is buffered."""
 
 
-def decide_in_background(path: str, lock: int, options: str) -> None:
+def run_in_background(path: str, lock_fd: int, options: str) -> None:
     """Run the processor until it is idle or receives a stop signal."""
-    place = Path(path)
-    configure_logs_later(WARNING, _ErrorFile(place.with_name(f"{place.name}-processor.log")))
-    stopping = StopFlag()
-    told = False
+    log_path = Path(path)
+    configure_logs_later(WARNING, _ErrorFile(log_path.with_name(f"{log_path.name}-processor.log")))
+    should_stop = StopFlag()
+    has_reported = False
 
-    def tell(line: str) -> None:
-        nonlocal told
-        if not told:
-            told = True
+    def report_startup(line: str) -> None:
+        nonlocal has_reported
+        if not has_reported:
+            has_reported = True
             # Keep running if the client has exited, as the next client needs a processor too.
             with suppress(BrokenPipeError):
                 print(line, file=sys.stderr, flush=True)
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, 2)
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, 2)
+            os.close(devnull)
 
     try:
-        ours = ProcessorLock(place, lock)
-        decide_on(place, ours, ProcessorOptions.of_text(options), lambda _: tell(READY), stopping, LINGER_S)
+        processor_lock = ProcessorLock(log_path, lock_fd)
+        run_file_processor(
+            log_path,
+            processor_lock,
+            ProcessorOptions.of_text(options),
+            lambda _: report_startup(READY),
+            should_stop,
+            IDLE_TIMEOUT_S,
+        )
     except EpochfenceError as error:
-        if told:
+        if has_reported:
             log.error("the processor has ended", why=str(error))
-        tell(f"{REFUSED} {error.exit_code} {' '.join(str(error).split())}")
+        report_startup(f"{REFUSED} {error.exit_code} {' '.join(str(error).split())}")
         sys.exit(error.exit_code)
     except Exception:
         log.exception("the processor has found a bug in itself")

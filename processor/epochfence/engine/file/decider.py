@@ -31,14 +31,14 @@ from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
 log = Log()
 
-_IDENTITY, _CLOCK = "identity", "clock"
+_IDENTITY_KEY, _CLOCK_KEY = "identity", "clock"
 
 
 class BatchResult(NamedTuple):
     """One acknowledgement per event, in order, and the decisions."""
 
-    taken: list[Taken]
-    decided: list[DecisionRecord]
+    acks: list[Taken]
+    decisions: list[DecisionRecord]
 
 
 class Decider:
@@ -49,41 +49,41 @@ class Decider:
 
     def __init__(self, path: Path, prefix: str, parameters: Parameters, grace_ms: int | None) -> None:
         self._path, self._parameters = path, parameters
-        self._outputs = OutputDecoder(FileSchemaLookup(path))
+        self._output_decoder = OutputDecoder(FileSchemaLookup(path))
         # An old rules_version is configured to support old clients, which can read only format 1.
-        format = FORMAT if parameters.rules_version >= FIRST_RULES else 1
-        self._log = LogFile(path, writable=True, prefix=prefix, format=format)
-        self.facts, self.prefix = self._log.facts, self._log.prefix
-        stands = path.stat()
-        self._file = stands.st_dev, stands.st_ino
+        file_format = FORMAT if parameters.rules_version >= FIRST_RULES else 1
+        self._log = LogFile(path, writable=True, prefix=prefix, format=file_format)
+        self.topic_metadata, self.prefix = self._log.facts, self._log.prefix
+        stat = path.stat()
+        self._file_id = stat.st_dev, stat.st_ino
         try:
             self._log.sync()  # the last processor may have been killed in the middle of a commit
             with self._log.transaction():
-                if format == FORMAT:
+                if file_format == FORMAT:
                     # Lock out 0.2.0 clients, which would close and confirm calls whose rules they do not know.
                     self._log.upgrade()
-                self._note_identity()
+                self._record_identity()
                 lookup = FileSchemaLookup(path)
-                numbers = range(self.facts.partition_count)
-                self._partitions = [FilePartition(n, self._log, parameters, lookup, grace_ms) for n in numbers]
-                self._clock = SteadyClock(self._log.noted(_CLOCK))
+                partition_ids = range(self.topic_metadata.partition_count)
+                self._partitions = [FilePartition(n, self._log, parameters, lookup, grace_ms) for n in partition_ids]
+                self._clock = SteadyClock(self._log.noted(_CLOCK_KEY))
                 self._clock.now_ms(wall_clock_ms(), since_boot_ms())
-                self._log.note(_CLOCK, self._clock.to_text())
-                self._noted_step = self._clock.step
-            self._commit_of(self._partitions, self._catch_up)
+                self._log.note(_CLOCK_KEY, self._clock.to_json())
+                self._saved_jump = self._clock.pending_jump
+            self._run_transaction(self._partitions, self._catch_up)
         except BaseException:
             self._log.close()
             raise
 
     def _catch_up(self, now_ms: int) -> None:
-        for each in self._partitions:
-            each.catch_up(now_ms)
+        for partition in self._partitions:
+            partition.catch_up(now_ms)
 
-    def _note_identity(self) -> None:
+    def _record_identity(self) -> None:
         """Store the file's identity, and warn if it changed. Only an operator knows if the original is still in use."""
-        here = identity_of(self._path)
-        before = self._log.note(_IDENTITY, here)
-        if before not in (None, here):
+        identity = identity_of(self._path)
+        previous = self._log.note(_IDENTITY_KEY, identity)
+        if previous not in (None, identity):
             log.warning(
                 "this log was copied or moved here. Use only one copy, because both would give the same idempotency "
                 "keys to different calls",
@@ -91,17 +91,17 @@ class Decider:
             )
 
     @property
-    def is_in_place(self) -> bool:
+    def is_same_file(self) -> bool:
         """Whether the path still refers to the open file. Writes to a deleted file would be lost."""
         try:
-            stands = self._path.stat()
+            stat = self._path.stat()
         except OSError:
             return False
-        return (stands.st_dev, stands.st_ino) == self._file
+        return (stat.st_dev, stat.st_ino) == self._file_id
 
-    def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> dict[int, PartitionTask]:
+    def set_commit_listener(self, listener: Callable[[int, CommitResult], None]) -> dict[int, PartitionTask]:
         """Call `listener(partition_id, result)` after each commit. Return the tasks by partition."""
-        return {each.number: each.report_commits_to(listener) for each in self._partitions}
+        return {partition.partition_id: partition.set_commit_listener(listener) for partition in self._partitions}
 
     def require_side_files(self) -> None:
         """Raise DiskError if the writer's lock or one of SQLite's files was deleted.
@@ -110,63 +110,68 @@ class Decider:
         """
         self._log.require_side_files()
 
-    def decide(self, said: Sequence[EventToAppend]) -> BatchResult:
+    def decide(self, events: Sequence[EventToAppend]) -> BatchResult:
         """Decide these events in one transaction. If it raises, nothing was written."""
-        if not self.is_in_place:
+        if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
-        places: list[Taken] = []
-        total = self.facts.partition_count
-        touched = {number: self._partitions[number] for number in {partition_of(one.key, total) for one in said}}
+        acks: list[Taken] = []
+        partition_count = self.topic_metadata.partition_count
+        touched = {
+            item_id: self._partitions[item_id]
+            for item_id in {partition_of(event.key, partition_count) for event in events}
+        }
 
-        def take(now_ms: int) -> None:
-            for number, input, key, value in said:
-                partition = partition_of(key, total)
-                places.append(Taken(number, partition, touched[partition].take(input, key, value, now_ms)))
+        def append_events(now_ms: int) -> None:
+            for item_id, input_index, key, value in events:
+                partition = partition_of(key, partition_count)
+                acks.append(Taken(item_id, partition, touched[partition].append_event(input_index, key, value, now_ms)))
 
-        return BatchResult(places, self._commit_of(list(touched.values()), take))
+        return BatchResult(acks, self._run_transaction(list(touched.values()), append_events))
 
-    def _commit_of(self, partitions: list[FilePartition], take: Callable[[int], object]) -> list[DecisionRecord]:
-        now_ms, decided = wall_clock_ms(), list[DecisionRecord]()
+    def _run_transaction(
+        self, partitions: list[FilePartition], append_events: Callable[[int], object]
+    ) -> list[DecisionRecord]:
+        now_ms, decisions = wall_clock_ms(), list[DecisionRecord]()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
-        step = self._clock.step
+        jump = self._clock.pending_jump
         try:
             with self._log.transaction():
-                take(now_ms)
-                for each in partitions:
-                    decided += each.write(steady_ms)
-                if step != self._noted_step:
-                    self._log.note(_CLOCK, self._clock.to_text())
+                append_events(now_ms)
+                for partition in partitions:
+                    decisions += partition.flush(steady_ms)
+                if jump != self._saved_jump:
+                    self._log.note(_CLOCK_KEY, self._clock.to_json())
         except BaseException:
-            for each in partitions:
-                each.undo()
+            for partition in partitions:
+                partition.abort()
             raise
-        self._noted_step = step
-        for each in partitions:
-            each.committed()
-        return decided
+        self._saved_jump = jump
+        for partition in partitions:
+            partition.on_commit()
+        return decisions
 
     # ---- archiving --------------------------------------------------------------------------------------------------
 
-    def carry_out(self, word: bytes, value: bytes) -> tuple[OrderResult, list[DecisionRecord]]:
+    def run_archive_command(self, command: bytes, value: bytes) -> tuple[OrderResult, list[DecisionRecord]]:
         """Run a command from log/file/archived.py with the JSON arguments in `value`. Also return its decisions."""
-        if not self.is_in_place:
+        if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
-        values = json.loads(value)
-        if word == archived.FORGET:
-            return self._forget(**values)
-        if word == archived.DROP:
-            return archiving.drop(self._log, self._outputs, **values), []
-        if word == archived.SWEEP:
-            return archiving.sweep(self._log, self._outputs, **values), []
-        if word == archived.SHRINK:
+        arguments = json.loads(value)
+        if command == archived.FORGET:
+            return self._expire_calls(**arguments)
+        if command == archived.DROP:
+            return archiving.truncate_partition(self._log, self._output_decoder, **arguments), []
+        if command == archived.SWEEP:
+            return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
+        if command == archived.SHRINK:
             return OrderResult(self._log.shrink()), []
-        if word in (archived.WRITE_ANEW, archived.EMPTY_WAL):
+        if command in (archived.WRITE_ANEW, archived.EMPTY_WAL):
             return OrderResult(
-                not (self._log.write_anew() if word == archived.WRITE_ANEW else self._log.empty_wal())
+                not (self._log.write_anew() if command == archived.WRITE_ANEW else self._log.empty_wal())
             ), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
-    def _forget(self, older_than_ms: int, trust_clock: bool = False) -> tuple[OrderResult, list[DecisionRecord]]:
+    def _expire_calls(self, older_than_ms: int, trust_clock: bool = False) -> tuple[OrderResult, list[DecisionRecord]]:
         """Expire a batch of old calls. The result is the time before which records may be archived.
 
         A replay must expire the same calls, so the expiry is recorded in the log as two no-op queries per partition:
@@ -176,32 +181,34 @@ class Decider:
         All of this is one commit. So no other event sees the short retention, and no partition retains a call whose
         undo has expired in another.
         """
-        now_ms, usual = wall_clock_ms(), self._parameters
+        now_ms, configured = wall_clock_ms(), self._parameters
         if trust_clock:
             self._clock = SteadyClock(None)
         steady_ms = min(now_ms, self._clock.now_ms(now_ms, since_boot_ms()))
-        is_set = usual.retention_ms != UNTIL_ARCHIVED_MS
-        age_ms = max(older_than_ms, usual.retention_ms if is_set else ARCHIVED_AFTER_MS)
-        before_ms = archiving.safe_to_forget_before_ms(self._log, self._outputs, max(0, steady_ms - age_ms))
-        step_ms = before_ms if is_set else archiving.next_step_ms(self._log, before_ms)
-        decided: list[DecisionRecord] = []
+        has_fixed_retention = configured.retention_ms != UNTIL_ARCHIVED_MS
+        age_ms = max(older_than_ms, configured.retention_ms if has_fixed_retention else ARCHIVED_AFTER_MS)
+        cutoff_ms = archiving.find_safe_cutoff_ms(self._log, self._output_decoder, max(0, steady_ms - age_ms))
+        batch_cutoff_ms = cutoff_ms if has_fixed_retention else archiving.find_batch_cutoff_ms(self._log, cutoff_ms)
+        decisions: list[DecisionRecord] = []
         try:
             with self._log.transaction():
-                self._log.note(_CLOCK, self._clock.to_text())
-                self._noted_step = self._clock.step
-                for each in self._partitions:
-                    short = usual._replace(retention_ms=max(each.stream_time_ms, steady_ms) - step_ms)
-                    for parameters in (usual if is_set else short, usual):
-                        each.configure(parameters)
-                        each.take(*self._question(each.number, now_ms), now_ms)
-                        decided += each.write(steady_ms)
-                        each.committed()
+                self._log.note(_CLOCK_KEY, self._clock.to_json())
+                self._saved_jump = self._clock.pending_jump
+                for partition in self._partitions:
+                    shortened = configured._replace(
+                        retention_ms=max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
+                    )
+                    for parameters in (configured if has_fixed_retention else shortened, configured):
+                        partition.configure(parameters)
+                        partition.append_event(*self._build_noop_query(partition.partition_id, now_ms), now_ms)
+                        decisions += partition.flush(steady_ms)
+                        partition.on_commit()
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
-        return OrderResult(step_ms < before_ms, step_ms), decided
+        return OrderResult(batch_cutoff_ms < cutoff_ms, batch_cutoff_ms), decisions
 
-    def _question(self, number: int, now_ms: int) -> tuple[int, bytes, bytes]:
-        event = question(number, self.facts.partition_count, now_ms)
+    def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
+        event = question(partition_id, self.topic_metadata.partition_count, now_ms)
         return TIMEOUTS, event.call_id.encode(), encode_event(event)
 
     # ---- the watchdog -----------------------------------------------------------------------------------------------
@@ -209,13 +216,15 @@ class Decider:
     @property
     def next_due_s(self) -> float | None:
         """The monotonic time at which the next watchdog timeout may be due."""
-        return min((due_s for each in self._partitions if (due_s := each.next_due_s) is not None), default=None)
+        return min(
+            (due_s for partition in self._partitions if (due_s := partition.next_due_s) is not None), default=None
+        )
 
-    def overdue(self) -> list[EventToAppend]:
+    def poll_timeouts(self) -> list[EventToAppend]:
         """Return the watchdog's Timeout events for overdue calls."""
         now_ms = wall_clock_ms()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
-        events = [event for each in self._partitions for event in each.overdue(now_ms, steady_ms)]
+        events = [event for partition in self._partitions for event in partition.poll_timeouts(now_ms, steady_ms)]
         return [
             EventToAppend(
                 0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
@@ -230,24 +239,24 @@ class Decider:
 
 # ---- the steady clock -----------------------------------------------------------------------------------------------
 
-_LASTS_MS = 600_000
-_SMALL_MS = 60_000
+_JUMP_CONFIRMATION_MS = 600_000
+_JUMP_TOLERANCE_MS = 60_000
 """Smaller jumps are accepted immediately, because clocks are adjusted all the time."""
-_SINCE_BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stops while the machine is suspended."""
 
 
 def since_boot_ms() -> int:
-    return time.clock_gettime_ns(_SINCE_BOOT) // 1_000_000
+    return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
 
 
-def steady_ms_of(log: LogFile, then_ms: int) -> int:
+def to_steady_ms(log: LogFile, wall_ms: int) -> int:
     """Convert a recent wall clock time to the log's SteadyClock."""
     now_ms = wall_clock_ms()
-    return then_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK)).now_ms(now_ms, since_boot_ms()))
+    return wall_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK_KEY)).now_ms(now_ms, since_boot_ms()))
 
 
-class _ClockStep(NamedTuple):
+class _ClockJump(NamedTuple):
     offset_ms: int
     seen_ms: int
     """When the jump was first seen, in milliseconds since boot."""
@@ -263,24 +272,24 @@ class SteadyClock:
     for seconds, so each continues from `saved_state`, its predecessor's `to_json()`.
     """
 
-    def __init__(self, text: str | None) -> None:
+    def __init__(self, saved_state: str | None) -> None:
         self._offset_ms: int | None = None
-        self.step: _ClockStep | None = None
+        self.pending_jump: _ClockJump | None = None
         """A forward jump that is not accepted yet."""
-        if text is not None:
-            self._offset_ms, step = json.loads(text)
-            self.step = None if step is None else _ClockStep(*step)
+        if saved_state is not None:
+            self._offset_ms, jump = json.loads(saved_state)
+            self.pending_jump = None if jump is None else _ClockJump(*jump)
 
-    def to_text(self) -> str:
-        return json.dumps([self._offset_ms, self.step])
+    def to_json(self) -> str:
+        return json.dumps([self._offset_ms, self.pending_jump])
 
     def now_ms(self, wall_ms: int, since_boot_ms: int) -> int:
         """Update the clock with these readings and return its time."""
         offset_ms = wall_ms - since_boot_ms
-        if self._offset_ms is None or offset_ms - self._offset_ms <= _SMALL_MS:
-            self._offset_ms, self.step = offset_ms, None
-        elif self.step is None or abs(offset_ms - self.step.offset_ms) > _SMALL_MS:
-            self.step = _ClockStep(offset_ms, since_boot_ms)
-        elif since_boot_ms - self.step.seen_ms >= _LASTS_MS:
-            self._offset_ms, self.step = offset_ms, None
+        if self._offset_ms is None or offset_ms - self._offset_ms <= _JUMP_TOLERANCE_MS:
+            self._offset_ms, self.pending_jump = offset_ms, None
+        elif self.pending_jump is None or abs(offset_ms - self.pending_jump.offset_ms) > _JUMP_TOLERANCE_MS:
+            self.pending_jump = _ClockJump(offset_ms, since_boot_ms)
+        elif since_boot_ms - self.pending_jump.seen_ms >= _JUMP_CONFIRMATION_MS:
+            self._offset_ms, self.pending_jump = offset_ms, None
         return since_boot_ms + self._offset_ms

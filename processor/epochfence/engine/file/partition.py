@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from epochfence.engine.file.table import FileTable, input_ends
+from epochfence.engine.file.table import FileTable, parse_input_ends
 from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.rejection_log import RejectionLog
 from epochfence.engine.task import CommitResult, PartitionTask
-from epochfence.engine.watchdog import Watchdog, timeout_of
+from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.errors import ClusterError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory
@@ -23,7 +23,7 @@ from epochfence.protocol.events import Timeout
 from epochfence.wire.codec import OutputDecoder, SchemaLookup, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_WATCHDOG_MOST = 100
+_WATCHDOG_BATCH_SIZE = 100
 
 
 class FilePartition:
@@ -33,52 +33,56 @@ class FilePartition:
     """
 
     def __init__(
-        self, number: int, log: LogFile, parameters: Parameters, lookup: SchemaLookup, grace_ms: int | None
+        self, partition_id: int, log: LogFile, parameters: Parameters, schema_lookup: SchemaLookup, grace_ms: int | None
     ) -> None:
-        self.number = number
+        self.partition_id = partition_id
         self._log = log
         self._now_ms = 0
         self._rejections = RejectionLog(log.facts.partition_count)
         self._listener: Callable[[int, CommitResult], None] | None = None
-        self._rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
+        self._event_rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
-        decoders, outputs = event_decoders(lookup), OutputDecoder(lookup)
-        self._input_ends = partial(input_ends, outputs)
-        self._new_bytes = PACK_BYTES
+        decoders, output_decoder = event_decoders(schema_lookup), OutputDecoder(schema_lookup)
+        self._parse_input_ends = partial(parse_input_ends, output_decoder)
+        self._bytes_since_pack = PACK_BYTES
         """Starts above the threshold, because the previous processor may have left enough rows to pack."""
-        table = FileTable(number, log, outputs, lambda: self._now_ms)
+        table = FileTable(partition_id, log, output_decoder, lambda: self._now_ms)
         # A file needs no consumer group to detect data loss: it is lost or kept as a whole.
-        nothing = (0,) * len(INPUT_TOPICS)
-        history = FileHistory(number, log)
-        recovered = Recovery(number, history, log.facts, parameters, decoders, outputs, nothing, stored=table).run()
+        group_offsets = (0,) * len(INPUT_TOPICS)
+        history = FileHistory(partition_id, log)
+        recovered = Recovery(
+            partition_id, history, log.facts, parameters, decoders, output_decoder, group_offsets, store=table
+        ).run()
         # `recovered.rewrite` can be ignored: the table is also the store, which recovery has already updated.
-        self._task = PartitionTask(number, log.facts, parameters, decoders, recovered.state)
-        self._decisions_end = log.end("decisions", number)
-        self._watchdog = None if grace_ms is None else Watchdog(grace_ms, self._task.records, time.monotonic())
+        self._task = PartitionTask(partition_id, log.facts, parameters, decoders, recovered.state)
+        self._decisions_end = log.end("decisions", partition_id)
+        self._watchdog = (
+            None if grace_ms is None else Watchdog(grace_ms, self._task.unfinished_records, time.monotonic())
+        )
 
     def catch_up(self, now_ms: int) -> None:
         """Decide any stored events without a decision. Only another program can have written such events."""
-        for input, topic in enumerate(INPUT_TOPICS):
-            start = self._task.merge.position(input)
-            for offset, timestamp_ms, key, value in self._log.rows(topic, self.number, start, 1 << 62):
-                self._task.merge.offer(input, timestamp_ms, offset, key, value)
+        for input_index, topic in enumerate(INPUT_TOPICS):
+            start = self._task.merge.get_position(input_index)
+            for offset, timestamp_ms, key, value in self._log.rows(topic, self.partition_id, start, 1 << 62):
+                self._task.merge.offer(input_index, timestamp_ms, offset, key, value)
         self._decide(now_ms)
 
-    def take(self, input: int, key: bytes, value: bytes, now_ms: int) -> int:
+    def append_event(self, input_index: int, key: bytes, value: bytes, now_ms: int) -> int:
         """Append an event to `INPUT_TOPICS[input_index]`, decide it, and return its offset.
 
         Deciding immediately preserves the arrival order, even within a millisecond.
         """
-        offset = self._task.merge.position(input)
-        self._task.merge.offer(input, now_ms, offset, key, value)
-        self._rows[input].append((offset, now_ms, key, value))
+        offset = self._task.merge.get_position(input_index)
+        self._task.merge.offer(input_index, now_ms, offset, key, value)
+        self._event_rows[input_index].append((offset, now_ms, key, value))
         self._decide(now_ms)
         return offset
 
     def _decide(self, now_ms: int) -> None:
         self._now_ms = now_ms
-        for input in range(len(INPUT_TOPICS)):
-            self._task.merge.reached_end(input)
+        for input_index in range(len(INPUT_TOPICS)):
+            self._task.merge.mark_end(input_index)
         while self._task.merge.has_records():
             self._task.decide(1_000, now_ms, self)
             if self._task.blocked_by is not None:
@@ -92,51 +96,51 @@ class FilePartition:
         """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
         self._task.configure(parameters)
 
-    def write(self, steady_ms: int) -> Sequence[DecisionRecord]:
+    def flush(self, steady_ms: int) -> Sequence[DecisionRecord]:
         """Write the buffered events and decisions, and return the decisions. `steady_ms` caps the stream time."""
         # Events go first, because a table row may hold a back-reference to an event's bytes.
-        for input, rows in enumerate(self._rows):
+        for input_index, rows in enumerate(self._event_rows):
             if rows:
-                self._log.append(INPUT_TOPICS[input], self.number, rows)
+                self._log.append(INPUT_TOPICS[input_index], self.partition_id, rows)
         if self._task.has_uncommitted:
             self._task.seal(max(steady_ms, self._task.stream_time_ms), self)
-        self._log.append("decisions", self.number, [one[1:] for one in self._decisions])
+        self._log.append("decisions", self.partition_id, [decision[1:] for decision in self._decisions])
         self._pack_if_due()
         return self._decisions
 
     def _pack_if_due(self) -> None:
         """Try to compress recent rows into a pack, once per quarter pack of new decisions."""
-        self._new_bytes += sum(len(one.value) for one in self._decisions)
-        if self._decisions and 4 * self._new_bytes >= PACK_BYTES:
-            self._new_bytes = 0
-            if self._log.pack(self.number, self._input_ends):
+        self._bytes_since_pack += sum(len(decision.value) for decision in self._decisions)
+        if self._decisions and 4 * self._bytes_since_pack >= PACK_BYTES:
+            self._bytes_since_pack = 0
+            if self._log.pack(self.partition_id, self._parse_input_ends):
                 # A second pack gradually clears the backlog of an interrupted migration.
-                self._log.pack(self.number, self._input_ends)
+                self._log.pack(self.partition_id, self._parse_input_ends)
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         self._decisions_end += len(self._decisions)
         self._clear()
-        committed = self._task.committed()
-        self._rejections.add(committed.rejected)
-        ended = committed.ended
+        result = self._task.on_commit()
+        self._rejections.add(result.rejection_counts)
+        table_changes = result.table_changes
         if self._listener is not None:
-            self._listener(self.number, committed)
+            self._listener(self.partition_id, result)
         if self._watchdog is not None:
-            self._watchdog.observe(ended.changed.values(), time.monotonic(), begin_now=True)
-            self._watchdog.forget(ended.forgotten)
+            self._watchdog.observe(table_changes.changed.values(), time.monotonic(), just_started=True)
+            self._watchdog.remove_expired(table_changes.forgotten)
 
-    def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
+    def set_commit_listener(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
         """Call `listener(partition_id, result)` after each commit. Return the partition's task."""
         self._listener = listener
         return self._task
 
-    def undo(self) -> None:
+    def abort(self) -> None:
         self._clear()
-        self._task.undo()
+        self._task.abort()
 
     def _clear(self) -> None:
         self._decisions = []
-        for rows in self._rows:
+        for rows in self._event_rows:
             rows.clear()
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
@@ -152,9 +156,9 @@ class FilePartition:
         """The monotonic time at which the next watchdog timeout may be due."""
         return None if self._watchdog is None else self._watchdog.next_due_s
 
-    def overdue(self, now_ms: int, steady_ms: int) -> list[Timeout]:
+    def poll_timeouts(self, now_ms: int, steady_ms: int) -> list[Timeout]:
         """Return Timeouts for overdue calls. Uses `steady_ms`, as stream time never goes back and so may be ahead."""
         if self._watchdog is None:
             return []
-        due = self._watchdog.due(time.monotonic(), steady_ms, _WATCHDOG_MOST)
-        return [timeout_of(record, "watchdog", now_ms) for record in due]
+        due = self._watchdog.poll_due(time.monotonic(), steady_ms, _WATCHDOG_BATCH_SIZE)
+        return [build_watchdog_timeout(record, "watchdog", now_ms) for record in due]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
-from epochfence.engine.hot_path import hot_path
+from epochfence.engine.hot_path import get_hot_path_mode
 from epochfence.log.file.file_system_checks import refuse_unfit
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 log = Log()
 
-_ASK_AGAIN_S = 0.1
+_LOCK_POLL_INTERVAL_S = 0.1
 
 
-def decide_on(
+def run_file_processor(
     path: Path,
     lock: ProcessorLock,
     options: ProcessorOptions,
-    ready: Callable[[tuple[int, ...]], None],
-    stopping: Callable[[], bool],
-    linger_s: float | None,
+    on_ready: Callable[[tuple[int, ...]], None],
+    should_stop: Callable[[], bool],
+    idle_timeout_s: float | None,
 ) -> None:
     """Serve until stopped, or idle for `idle_timeout_s`, then release `lock`. `on_ready` receives the partitions.
 
@@ -38,59 +38,61 @@ def decide_on(
     try:
         decider = Decider(path, options.prefix, options.parameters, options.watchdog_grace_ms)
         try:
-            with _with_metrics(decider, options, stopping, must_serve=linger_s is None) as turning:
-                server = Server(decider, path, linger_s)
+            with _serve_metrics_if_enabled(
+                decider, options, should_stop, required=idle_timeout_s is None
+            ) as instrumented_should_stop:
+                server = Server(decider, path, idle_timeout_s)
                 try:
-                    ready(tuple(range(decider.facts.partition_count)))
+                    on_ready(tuple(range(decider.topic_metadata.partition_count)))
                 except BaseException:
                     server.close()
                     raise
-                server.run(turning)
+                server.run(instrumented_should_stop)
         finally:
             decider.close()
     finally:
         lock.release()
 
 
-def _with_metrics(
-    decider: Decider, options: ProcessorOptions, stopping: Callable[[], bool], *, must_serve: bool
+def _serve_metrics_if_enabled(
+    decider: Decider, options: ProcessorOptions, should_stop: Callable[[], bool], *, required: bool
 ) -> AbstractContextManager[Callable[[], bool]]:
     if not options.metrics_address:
-        return nullcontext(stopping)
+        return nullcontext(should_stop)
     # Imported lazily, because it would double the startup time.
-    from epochfence.engine.file.status import served
+    from epochfence.engine.file.status import serve_status
 
-    return served(decider, options.metrics_address, stopping, must_serve=must_serve)
+    return serve_status(decider, options.metrics_address, should_stop, required=required)
 
 
-def decide_until_stopped(
-    path: Path, settings: "Settings", announce: Callable[[str], None], stopping: Callable[[], bool]
+def run_in_foreground(
+    path: Path, settings: "Settings", announce: Callable[[str], None], should_stop: Callable[[], bool]
 ) -> None:
     """Wait for any other processor of the log to exit, then serve until stopped.
 
     `announce` receives the `ready …` line that scripts wait for. Raises the errors of `run_file_processor`.
     """
     refuse_unfit(path)
-    lock = wait_for_lock(path, stopping)
+    lock = wait_for_lock(path, should_stop)
     if lock is None:
         return
 
-    def ready(partitions: tuple[int, ...]) -> None:
-        log.info("ready", path=str(path), process=os.getpid(), hot_path=hot_path())
+    def on_ready(partitions: tuple[int, ...]) -> None:
+        log.info("ready", path=str(path), process=os.getpid(), hot_path=get_hot_path_mode())
         announce(f"ready slot={settings.slot}-0 partitions={','.join(map(str, partitions))}")
 
-    decide_on(path, lock, ProcessorOptions.of(settings), ready, stopping, None)
+    run_file_processor(path, lock, ProcessorOptions.of(settings), on_ready, should_stop, None)
 
 
-def wait_for_lock(path: Path, stopping: Callable[[], bool]) -> ProcessorLock | None:
+def wait_for_lock(path: Path, should_stop: Callable[[], bool]) -> ProcessorLock | None:
     """Acquire the log's processor lock, or return None if stopped first."""
-    told = False
-    while not stopping():
+    has_logged = False
+    while not should_stop():
         lock = ProcessorLock.take(path)
         if lock is not None:
             return lock
-        if not told:
+        if not has_logged:
             log.info("another process decides on this log: waiting for its end", path=str(path))
-            told = True
-        time.sleep(_ASK_AGAIN_S)
+            has_logged = True
+        time.sleep(_LOCK_POLL_INTERVAL_S)
     return None

@@ -7,8 +7,8 @@ read on demand. Ledgers (named lists in the log) are stored like closed calls, b
 import math
 from collections.abc import Callable, Iterable, Iterator
 
-from epochfence.engine.closed_calls_on_disk import is_late
-from epochfence.engine.table_writing import Change
+from epochfence.engine.closed_calls_on_disk import has_lingering_effect
+from epochfence.engine.table_writing import KeyValueRow
 from epochfence.log.file.database import LogFile, TableRow
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
@@ -22,95 +22,102 @@ from epochfence.wire.schemas import INPUT_TOPICS
 class FileTable:
     """The TableStore of one partition. It writes within the open transaction of `log`."""
 
-    def __init__(self, number: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
-        self._number, self._log, self._decoder, self._now_ms = number, log, decoder, now_ms
-        self.closed_calls = log.count_closed(number)
-        oldest_ms = log.closed_at_ms(number, 0)
+    def __init__(self, partition: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
+        self._partition, self._log, self._decoder, self._now_ms = partition, log, decoder, now_ms
+        self.closed_count = log.count_closed(partition)
+        oldest_ms = log.closed_at_ms(partition, 0)
         self._oldest_ms = math.inf if oldest_ms is None else oldest_ms
         """A lower bound on all closing times, which lets most transactions skip the expiry query."""
-        self._staged_closed = 0
-        self._recalled: set[str] = set()
+        self._closed_delta = 0
+        self._loaded_ids: set[str] = set()
         """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
 
-    def checkpoint(self) -> Checkpoint | None:
-        found = self._log.in_table(self._number, '"key" = ?', CHECKPOINT_KEY)
-        return self._decoder.checkpoint(found[0][1]) if found else None
+    def read_checkpoint(self) -> Checkpoint | None:
+        rows = self._log.in_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
+        return self._decoder.checkpoint(rows[0][1]) if rows else None
 
-    def open_calls(self) -> Iterator[CallRecord]:
-        for _, value, _ in self._log.in_table(self._number, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY):
+    def iter_open_calls(self) -> Iterator[CallRecord]:
+        for _, value, _ in self._log.in_table(self._partition, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY):
             yield self._decoder.record(value)
 
-    def late_calls(self) -> Iterator[CallRecord]:
+    def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist."""
-        for _, value, _ in self._log.in_table(self._number, "is_late"):
+        for _, value, _ in self._log.in_table(self._partition, "is_late"):
             yield self._decoder.record(value)
 
     def clear(self) -> None:
         """Delete all rows of the partition, including its checkpoint."""
-        self._write([], [key for key, _, _ in self._log.in_table(self._number, "true")])
-        self.closed_calls = 0
-        self.undo()
+        self._write([], [key for key, _, _ in self._log.in_table(self._partition, "true")])
+        self.closed_count = 0
+        self.abort()
 
-    def fill(self, rows: Iterable[Change]) -> None:
+    def fill(self, rows: Iterable[KeyValueRow]) -> None:
         """Replace the table with these rows. The last row for a key wins, and a value of None deletes it."""
-        newest: dict[bytes, bytes | None] = {}
+        latest_by_key: dict[bytes, bytes | None] = {}
         for key, value in rows:
-            newest.pop(key, None)
-            newest[key] = value
+            latest_by_key.pop(key, None)
+            latest_by_key[key] = value
         self.clear()
-        self._write([table_row(key, value, self._decoder) for key, value in newest.items() if value is not None], [])
-        self.closed_calls = self._log.count_closed(self._number)
+        self._write(
+            [parse_table_row(key, value, self._decoder) for key, value in latest_by_key.items() if value is not None],
+            [],
+        )
+        self.closed_count = self._log.count_closed(self._partition)
 
     def recall(self, call_id: str) -> CallRecord | None:
         """Return the record of a closed call or a ledger, or None."""
-        found = self._log.in_table(self._number, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
-        if not found:
+        rows = self._log.in_table(self._partition, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
+        if not rows:
             return None
         if not is_ledger_key(call_id):
-            self._recalled.add(call_id)
-        return self._decoder.record(found[0][1])
+            self._loaded_ids.add(call_id)
+        return self._decoder.record(rows[0][1])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
-        found = self._log.closed_before(self._number, before_ms) if before_ms > self._oldest_ms else []
-        return [(closed_at_ms, key.decode()) for closed_at_ms, key in found]
+        rows = self._log.closed_before(self._partition, before_ms) if before_ms > self._oldest_ms else []
+        return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
-    def stage(self, ended: TableChanges, rows: list[Change]) -> None:
+    def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:
         """Write the changed records and the checkpoint, and delete the expired calls.
 
         `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
         """
         written = [
-            _row_of(record, row[1] or b"") for record, row in zip(ended.changed.values(), rows[1:], strict=False)
+            _to_table_row(record, row[1] or b"")
+            for record, row in zip(table_changes.changed.values(), rows[1:], strict=False)
         ]
-        self._write([*written, TableRow(CHECKPOINT_KEY, rows[-1][1] or b"")], [one.encode() for one in ended.forgotten])
-        self._staged_closed += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
-        self._staged_closed -= len(self._recalled & {*ended.changed, *ended.forgotten})
+        self._write(
+            [*written, TableRow(CHECKPOINT_KEY, rows[-1][1] or b"")],
+            [call_id.encode() for call_id in table_changes.forgotten],
+        )
+        self._closed_delta += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
+        self._closed_delta -= len(self._loaded_ids & {*table_changes.changed, *table_changes.forgotten})
 
-    def _write(self, rows: list[TableRow], gone: list[bytes]) -> None:
+    def _write(self, rows: list[TableRow], deleted_keys: list[bytes]) -> None:
         self._oldest_ms = min([self._oldest_ms, *(row.closed_at_ms for row in rows if row.closed_at_ms is not None)])
-        self._log.write_table(self._number, self._now_ms(), rows, gone)
+        self._log.write_table(self._partition, self._now_ms(), rows, deleted_keys)
 
     def commit(self) -> None:
         """Update the count of closed calls. The log's own commit has written the rows."""
-        self.closed_calls += self._staged_closed
-        self.undo()
+        self.closed_count += self._closed_delta
+        self.abort()
 
-    def undo(self) -> None:
+    def abort(self) -> None:
         """Reset the per-transaction counts. SQLite rolls back the rows itself."""
-        self._staged_closed = 0
-        self._recalled = set()
+        self._closed_delta = 0
+        self._loaded_ids = set()
 
 
-def table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
+def parse_table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
     """Build the row for an encoded record or checkpoint. An undecodable value is kept, and fails when it is read."""
     try:
-        return TableRow(key, value) if key == CHECKPOINT_KEY else _row_of(decoder.record(value), value)
+        return TableRow(key, value) if key == CHECKPOINT_KEY else _to_table_row(decoder.record(value), value)
     except DecodeError:
         return TableRow(key, value)
 
 
-def input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
+def parse_input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
     """Return each input's next offset from an encoded decision's checkpoint, or None if it has no valid one."""
     try:
         checkpoint = decoder.glance(value).checkpoint
@@ -121,9 +128,11 @@ def input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
     return [position.next_offset for position in checkpoint.inputs]
 
 
-def _row_of(record: CallRecord, value: bytes) -> TableRow:
+def _to_table_row(record: CallRecord, value: bytes) -> TableRow:
     is_closed = record.closed_at_ms is not None
     # To save space, a closed call's row can refer to the arguments in its ToolCall, at offset `incarnation`.
-    has_both = is_closed and record.incarnation is not None and record.arguments
-    opened_with = (record.incarnation or 0, record.arguments or b"") if has_both else None
-    return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_closed and is_late(record), opened_with)
+    can_reference_event = is_closed and record.incarnation is not None and record.arguments
+    opening_event = (record.incarnation or 0, record.arguments or b"") if can_reference_event else None
+    return TableRow(
+        record.call_id.encode(), value, record.closed_at_ms, is_closed and has_lingering_effect(record), opening_event
+    )

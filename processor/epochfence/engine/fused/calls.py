@@ -14,9 +14,9 @@ and falls back to it. An *orphan* is an effect reported after its epoch was fenc
 
 from typing import Final
 
-from epochfence.engine.fused.digests import digest_of, digest_of_call
+from epochfence.engine.fused.digests import hash_call, sha256_digest
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
-from epochfence.engine.fused.reading import UnusualError, begins_with
+from epochfence.engine.fused.reading import UnusualError, starts_with
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
@@ -34,29 +34,29 @@ from epochfence.protocol.vocabulary import (
 )
 
 # These mark events that may resolve a call in doubt. They fall back, because only the fold's path counts resolutions.
-_FINISHED: Final = f"{Why.FINISHED}/".encode()
-_KEPT: Final = KEPT_EXECUTION_ID.encode()
+_FINISHED_EVENT_ID_PREFIX: Final = f"{Why.FINISHED}/".encode()
+_KEPT_EXECUTION_ID: Final = KEPT_EXECUTION_ID.encode()
 
 
-class Case:
+class DecisionTemplate:
     """The decision fields that do not come from the call's state. `index` is the position in TEMPLATES."""
 
-    def __init__(self, number: int, verdict: Verdict, reason: Reason, has_dispatch: bool, is_orphan: bool) -> None:
-        self.number = number
+    def __init__(self, index: int, verdict: Verdict, reason: Reason, has_dispatch: bool, is_orphan: bool) -> None:
+        self.index = index
         self.verdict = verdict
         self.reason = reason
         self.has_dispatch = has_dispatch
         self.is_orphan = is_orphan
 
 
-OPENED: Final = Case(0, Verdict.OPEN, Reason.NONE, has_dispatch=True, is_orphan=False)
-FENCED: Final = Case(1, Verdict.FENCE, Reason.NONE, has_dispatch=True, is_orphan=False)
-COMMITTED: Final = Case(2, Verdict.COMMIT, Reason.NONE, has_dispatch=False, is_orphan=False)
-SETTLED: Final = Case(3, Verdict.SETTLE, Reason.NONE, has_dispatch=False, is_orphan=False)
-DUPLICATE: Final = Case(4, Verdict.REJECT, Reason.DUPLICATE, has_dispatch=False, is_orphan=False)
-LATE_AND_REPORTED: Final = Case(5, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=False, is_orphan=True)
-LATE_AND_COMPENSATED: Final = Case(6, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=True, is_orphan=True)
-CASES: Final = [OPENED, FENCED, COMMITTED, SETTLED, DUPLICATE, LATE_AND_REPORTED, LATE_AND_COMPENSATED]
+OPENED: Final = DecisionTemplate(0, Verdict.OPEN, Reason.NONE, has_dispatch=True, is_orphan=False)
+FENCED: Final = DecisionTemplate(1, Verdict.FENCE, Reason.NONE, has_dispatch=True, is_orphan=False)
+COMMITTED: Final = DecisionTemplate(2, Verdict.COMMIT, Reason.NONE, has_dispatch=False, is_orphan=False)
+SETTLED: Final = DecisionTemplate(3, Verdict.SETTLE, Reason.NONE, has_dispatch=False, is_orphan=False)
+DUPLICATE: Final = DecisionTemplate(4, Verdict.REJECT, Reason.DUPLICATE, has_dispatch=False, is_orphan=False)
+LATE_AND_REPORTED: Final = DecisionTemplate(5, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=False, is_orphan=True)
+LATE_AND_COMPENSATED: Final = DecisionTemplate(6, Verdict.REJECT, Reason.STALE_EPOCH, has_dispatch=True, is_orphan=True)
+TEMPLATES: Final = [OPENED, FENCED, COMMITTED, SETTLED, DUPLICATE, LATE_AND_REPORTED, LATE_AND_COMPENSATED]
 
 
 def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp_ms: int) -> CallRecord:
@@ -80,7 +80,7 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
         committed_outcome=None,
         commit_seq=None,
         content_digest=None,
-        call_digest=digest_of_call(event.tool, event.body, event.idempotency_key),
+        call_digest=hash_call(event.tool, event.body, event.idempotency_key),
         tool=event.tool.decode(),
         arguments=event.body,
         idempotency_key=event.idempotency_key.decode(),
@@ -104,7 +104,7 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
     )
 
 
-def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
+def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> DecisionTemplate:
     """Apply a Timeout, Result or Compensation in place.
 
     `after` must be a copy of the call's record with its seq already advanced. Discard it if UnusualError is raised.
@@ -123,15 +123,15 @@ def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Cas
     return _accept_compensation(after, event)
 
 
-def _fence(after: CallRecord, timestamp_ms: int) -> Case:
+def _fence(after: CallRecord, timestamp_ms: int) -> DecisionTemplate:
     """Row 17: a Timeout ends the in-flight epoch and dispatches the compensation."""
     if after.status is not Status.INFLIGHT or after.policy is not Policy.COMPENSATE:
         raise UnusualError
-    _raise_compensation(after, timestamp_ms)
+    _start_compensation_epoch(after, timestamp_ms)
     return FENCED
 
 
-def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
+def _start_compensation_epoch(after: CallRecord, timestamp_ms: int) -> None:
     """Advance the epoch and allocate a new compensation key, for the first undo or for a new orphan."""
     if after.live_epoch >= after.max_epochs:
         raise UnusualError
@@ -147,11 +147,11 @@ def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
     after.compensations_sent += 1
 
 
-def _commit_result(after: CallRecord, event: EventFields) -> Case:
+def _commit_result(after: CallRecord, event: EventFields) -> DecisionTemplate:
     """Row 23: commit the result of an in-flight call."""
     if after.status is not Status.INFLIGHT:
         raise UnusualError
-    if begins_with(event.event_id, _FINISHED):
+    if starts_with(event.event_id, _FINISHED_EVENT_ID_PREFIX):
         raise UnusualError
     # A failure is not definite if an earlier epoch or a rejected result may have had an effect.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
@@ -163,15 +163,15 @@ def _commit_result(after: CallRecord, event: EventFields) -> Case:
     return COMMITTED
 
 
-def _commit(after: CallRecord, by: CommittedBy, outcome: Outcome) -> None:
+def _commit(after: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> None:
     after.status = Status.COMMITTED
     after.committed_epoch = after.live_epoch
-    after.committed_by = by
+    after.committed_by = committed_by
     after.committed_outcome = outcome
     after.commit_seq = after.seq
 
 
-def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
+def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: int) -> DecisionTemplate:
     """Row 11: record the first orphan of an aborted call, and either undo or report it."""
     is_compensated = after.committed_outcome is Outcome.OK
     if after.status is not Status.COMPENSATING and not is_compensated:
@@ -179,11 +179,11 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
     if event.outcome is not Outcome.SUCCESS or after.remembered_orphans:
         raise UnusualError
     after.evidence = event.body
-    after.remembered_orphans = (RememberedOrphan(digest_of(event.execution_id), event.outcome),)
+    after.remembered_orphans = (RememberedOrphan(sha256_digest(event.execution_id), event.outcome),)
     if after.orphans is Orphans.COMPENSATE:
         after.unsettled = True
         after.orphan_epoch = after.live_epoch
-        _raise_compensation(after, timestamp_ms)
+        _start_compensation_epoch(after, timestamp_ms)
         return LATE_AND_COMPENSATED
     if is_compensated:
         # Rules version 1 may have dropped the arguments.
@@ -194,17 +194,17 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
     return LATE_AND_REPORTED
 
 
-def _accept_compensation(after: CallRecord, event: EventFields) -> Case:
+def _accept_compensation(after: CallRecord, event: EventFields) -> DecisionTemplate:
     """Rows 24 to 26: a successful undo is a duplicate, commits the call, or settles an already committed one."""
     if after.kind is not Kind.COMPENSATION or after.key_first_epoch is None:
         raise UnusualError
-    if event.execution_id == _KEPT:
+    if event.execution_id == _KEPT_EXECUTION_ID:
         raise UnusualError
-    execution = digest_of(event.execution_id)
-    first_execution = after.first_ok_execution
-    if first_execution is not None and first_execution != execution:
+    execution_digest = sha256_digest(event.execution_id)
+    first_ok_digest = after.first_ok_execution
+    if first_ok_digest is not None and first_ok_digest != execution_digest:
         raise UnusualError
-    after.first_ok_execution = execution
+    after.first_ok_execution = execution_digest
     if after.live_epoch_is_done:
         return DUPLICATE
     orphan_epoch = after.orphan_epoch

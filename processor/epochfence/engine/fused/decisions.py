@@ -10,7 +10,7 @@ from typing import Final
 
 from librt.strings import BytesWriter
 
-from epochfence.engine.fused.calls import CASES, Case
+from epochfence.engine.fused.calls import TEMPLATES, DecisionTemplate
 from epochfence.engine.fused.events import EventFields
 from epochfence.engine.merge import InputRecord
 from epochfence.protocol.records import CallRecord
@@ -33,28 +33,32 @@ _PRESENT: Final = 2
 """The encoded branch indexes of a ["null", X] union."""
 
 
-def _encoded(symbol: StrEnum) -> bytes:
+def _encode_symbol(symbol: StrEnum) -> bytes:
     return write_long(list(type(symbol)).index(symbol))
 
 
-def _in_unions(symbols: list[StrEnum]) -> dict[StrEnum | None, bytes]:
-    return {None: bytes([_NULL]), **{symbol: bytes([_PRESENT]) + _encoded(symbol) for symbol in symbols}}
+def _build_nullable_table(symbols: list[StrEnum]) -> dict[StrEnum | None, bytes]:
+    return {None: bytes([_NULL]), **{symbol: bytes([_PRESENT]) + _encode_symbol(symbol) for symbol in symbols}}
 
 
-_EVENTS: Final[dict[EventType, bytes]] = {kind: _encoded(kind) for kind in EventType}
-_OUTCOMES: Final = _in_unions(list(Outcome))
-_CAUSES: Final = _in_unions(list(Cause))
-_STATUSES: Final = _in_unions(list(Status))
-_COMMITTED_BY: Final = _in_unions(list(CommittedBy))
-_VERDICTS_AND_REASONS: Final = [_encoded(case.verdict) + _encoded(case.reason) for case in CASES]
-_CALL: Final = _encoded(Action.CALL)
-_COMPENSATE: Final = _encoded(Action.COMPENSATE)
+_EVENTS: Final[dict[EventType, bytes]] = {kind: _encode_symbol(kind) for kind in EventType}
+_OUTCOMES: Final = _build_nullable_table(list(Outcome))
+_CAUSES: Final = _build_nullable_table(list(Cause))
+_STATUSES: Final = _build_nullable_table(list(Status))
+_COMMITTED_BY: Final = _build_nullable_table(list(CommittedBy))
+_VERDICTS_AND_REASONS: Final = [
+    _encode_symbol(template.verdict) + _encode_symbol(template.reason) for template in TEMPLATES
+]
+_CALL: Final = _encode_symbol(Action.CALL)
+_COMPENSATE: Final = _encode_symbol(Action.COMPENSATE)
 
-_NO_CLAIMS: Final = bytes(4)
+_NO_EVENT_FIELDS: Final = bytes(4)
 """The fields `epoch` to `execution_id`."""
 _NO_COMMIT: Final = bytes(4)
 """The fields `committed_epoch` to `commit_seq`."""
-_ABOUT_LEDGER: Final = b"\0" + _encoded(Verdict.UNRECOGNIZED) + _encoded(Reason.NONE) + _EVENTS[EventType.UNRECOGNIZED]
+_LEDGER_FIELDS: Final = (
+    b"\0" + _encode_symbol(Verdict.UNRECOGNIZED) + _encode_symbol(Reason.NONE) + _EVENTS[EventType.UNRECOGNIZED]
+)
 """The fields `call_seq` to `event`, which are constant in ledger decisions."""
 _NO_CALL: Final = bytes(9)
 """The fields `incarnation` to `orphaned_effect`."""
@@ -64,57 +68,61 @@ _NO_TIME_AND_CHECKPOINT: Final = bytes(2)
 class DecisionWriter:
     """Encodes one partition's decisions in a reused buffer. `input_topics` must be in INPUT_TOPICS order."""
 
-    def __init__(self, number: int, input_topics: tuple[str, ...], rules_version: int) -> None:
+    def __init__(self, partition: int, input_topics: tuple[str, ...], rules_version: int) -> None:
         self._out = BytesWriter()
         self._rules_version = write_int(rules_version)
         names = [topic.encode() for topic in input_topics]
-        self._places = [write_long(len(name)) + name + write_int(number) for name in names]
+        self._encoded_topic_partitions = [write_long(len(name)) + name + write_int(partition) for name in names]
 
-    def about_call(self, at: InputRecord, key: bytes, event: EventFields, case: Case, after: CallRecord) -> bytes:
+    def encode_call_decision(
+        self, input_record: InputRecord, key: bytes, event: EventFields, template: DecisionTemplate, record: CallRecord
+    ) -> bytes:
         """Encode a decision about a call. `record` is the call's state after the event."""
-        out = self._begin(after.seq, key)
-        put_long(out, after.call_seq)
-        out.write(_VERDICTS_AND_REASONS[case.number])
-        _put_claims(out, event)
-        self._put_input(at, event)
-        _put_state(out, after)
-        out.append(1 if case.is_orphan else 0)
-        has_payload = case.verdict is Verdict.COMMIT and event.kind is EventType.RESULT
+        out = self._start(record.seq, key)
+        put_long(out, record.call_seq)
+        out.write(_VERDICTS_AND_REASONS[template.index])
+        _put_event_fields(out, event)
+        self._put_input(input_record, event)
+        _put_state(out, record)
+        out.append(1 if template.is_orphan else 0)
+        has_payload = template.verdict is Verdict.COMMIT and event.kind is EventType.RESULT
         _put_optional_bytes(out, event.body if has_payload else None)
-        tool = after.tool.encode()
-        if case.has_dispatch:
+        tool = record.tool.encode()
+        if template.has_dispatch:
             out.append(_PRESENT)
-            _put_dispatch(out, after, tool)
+            _put_dispatch(out, record, tool)
         else:
             out.append(_NULL)
-        return self._end(tool)
+        return self._finish(tool)
 
-    def about_ledger(self, at: InputRecord, key: bytes, event: EventFields, seq: int, answer: bytes) -> bytes:
+    def encode_ledger_decision(
+        self, input_record: InputRecord, key: bytes, event: EventFields, seq: int, response: bytes
+    ) -> bytes:
         """Encode the response to a request on a ledger (a named append-only list)."""
-        out = self._begin(seq, key)
-        out.write(_ABOUT_LEDGER)
-        out.write(_NO_CLAIMS)
-        self._put_input(at, event)
+        out = self._start(seq, key)
+        out.write(_LEDGER_FIELDS)
+        out.write(_NO_EVENT_FIELDS)
+        self._put_input(input_record, event)
         out.write(_NO_CALL)
-        _put_optional_bytes(out, answer)
+        _put_optional_bytes(out, response)
         out.append(_NULL)  # dispatch
-        return self._end(None)
+        return self._finish(None)
 
-    def _begin(self, seq: int, key: bytes) -> BytesWriter:
+    def _start(self, seq: int, key: bytes) -> BytesWriter:
         out = self._out
         out.truncate(0)
         put_long(out, seq)
         put_bytes(out, key)
         return out
 
-    def _put_input(self, at: InputRecord, event: EventFields) -> None:
+    def _put_input(self, input_record: InputRecord, event: EventFields) -> None:
         out = self._out
-        out.write(self._places[at.input])
-        put_long(out, at.offset)
-        put_long(out, at.timestamp_ms)
+        out.write(self._encoded_topic_partitions[input_record.input_index])
+        put_long(out, input_record.offset)
+        put_long(out, input_record.timestamp_ms)
         put_bytes(out, event.event_id)
 
-    def _end(self, tool: bytes | None) -> bytes:
+    def _finish(self, tool: bytes | None) -> bytes:
         out = self._out
         out.write(self._rules_version)
         _put_optional_bytes(out, tool)
@@ -122,11 +130,11 @@ class DecisionWriter:
         return out.getvalue()
 
 
-def _put_claims(out: BytesWriter, event: EventFields) -> None:
+def _put_event_fields(out: BytesWriter, event: EventFields) -> None:
     """Write the fields from `event` to `execution_id`."""
     out.write(_EVENTS[event.kind])
     if event.kind is EventType.TOOL_CALL:
-        out.write(_NO_CLAIMS)
+        out.write(_NO_EVENT_FIELDS)
         return
     out.append(_PRESENT)
     put_long(out, event.epoch)
@@ -140,41 +148,41 @@ def _put_claims(out: BytesWriter, event: EventFields) -> None:
         _put_optional_bytes(out, event.execution_id)
 
 
-def _put_state(out: BytesWriter, after: CallRecord) -> None:
+def _put_state(out: BytesWriter, record: CallRecord) -> None:
     """Write the fields from `incarnation` to `unsettled`."""
-    _put_optional_long(out, after.incarnation)
-    put_long(out, after.live_epoch)
-    out.write(_STATUSES[after.status])
-    if after.status is Status.COMMITTED:
-        _put_optional_long(out, after.committed_epoch)
-        out.write(_COMMITTED_BY[after.committed_by])
-        out.write(_OUTCOMES[after.committed_outcome])
-        _put_optional_long(out, after.commit_seq)
+    _put_optional_long(out, record.incarnation)
+    put_long(out, record.live_epoch)
+    out.write(_STATUSES[record.status])
+    if record.status is Status.COMMITTED:
+        _put_optional_long(out, record.committed_epoch)
+        out.write(_COMMITTED_BY[record.committed_by])
+        out.write(_OUTCOMES[record.committed_outcome])
+        _put_optional_long(out, record.commit_seq)
     else:
         out.write(_NO_COMMIT)
-    out.append(1 if after.unsettled else 0)
+    out.append(1 if record.unsettled else 0)
 
 
-def _put_dispatch(out: BytesWriter, after: CallRecord, tool: bytes) -> None:
+def _put_dispatch(out: BytesWriter, record: CallRecord, tool: bytes) -> None:
     """Write the command that tells a client to run the tool or its undo in the live epoch."""
-    is_call = after.kind is Kind.CALL
+    is_call = record.kind is Kind.CALL
     out.write(_CALL if is_call else _COMPENSATE)
     put_bytes(out, tool)
-    _put_optional_bytes(out, after.arguments)
-    put_long(out, after.live_epoch)
-    put_long(out, after.incarnation or 0)
+    _put_optional_bytes(out, record.arguments)
+    put_long(out, record.live_epoch)
+    put_long(out, record.incarnation or 0)
     if is_call:
-        _put_optional_bytes(out, after.runner.encode())
-        put_string(out, after.effective_key)
+        _put_optional_bytes(out, record.runner.encode())
+        put_string(out, record.effective_key)
         out.append(_NULL)  # call_idempotency_key
         out.append(_NULL)  # evidence
     else:
         out.append(_NULL)  # runner
-        put_string(out, after.compensation_key)
-        _put_optional_bytes(out, after.effective_key.encode())
-        _put_optional_bytes(out, after.evidence)
-    put_long(out, after.timeout_ms)
-    put_int(out, after.calls_sent if is_call else after.compensations_sent)
+        put_string(out, record.compensation_key)
+        _put_optional_bytes(out, record.effective_key.encode())
+        _put_optional_bytes(out, record.evidence)
+    put_long(out, record.timeout_ms)
+    put_int(out, record.calls_sent if is_call else record.compensations_sent)
 
 
 def _put_optional_long(out: BytesWriter, value: int | None) -> None:

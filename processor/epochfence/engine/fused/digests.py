@@ -11,22 +11,22 @@ _SHA256: Final[Any] = sha256
 """mypyc looks up an imported name on every call, but not a Final constant."""
 
 
-def digest_of(data: bytes) -> bytes:
-    found: bytes = _SHA256(data).digest()
-    return found
+def sha256_digest(data: bytes) -> bytes:
+    digest: bytes = _SHA256(data).digest()
+    return digest
 
 
-def digest_of_call(tool: bytes, arguments: bytes | None, idempotency_key: bytes) -> bytes:
+def hash_call(tool: bytes, arguments: bytes | None, idempotency_key: bytes) -> bytes:
     """Compute `CallRecord.call_digest`."""
-    joined = BytesWriter()
-    write_i64_be(joined, len(tool))
-    joined.write(tool)
-    write_i64_be(joined, len(idempotency_key))
-    joined.write(idempotency_key)
-    joined.write(body_digest(arguments))
-    return digest_of(joined.getvalue())
+    buffer = BytesWriter()
+    write_i64_be(buffer, len(tool))
+    buffer.write(tool)
+    write_i64_be(buffer, len(idempotency_key))
+    buffer.write(idempotency_key)
+    buffer.write(body_digest(arguments))
+    return sha256_digest(buffer.getvalue())
 
 
-def digest_of_entry(event_id: bytes, body: bytes) -> bytes:
+def hash_ledger_entry(event_id: bytes, body: bytes) -> bytes:
     """Compute the digest with which a ledger detects a retry of its latest append."""
-    return digest_of(digest_of(event_id) + body_digest(body))
+    return sha256_digest(sha256_digest(event_id) + body_digest(body))

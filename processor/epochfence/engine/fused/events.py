@@ -8,7 +8,7 @@ from typing import Final
 
 from mypy_extensions import i64
 
-from epochfence.engine.fused.reading import Reader, UnusualError, begins_with
+from epochfence.engine.fused.reading import AvroReader, UnusualError, starts_with
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABELS
 from epochfence.protocol.vocabulary import Cause, EventType, Orphans, Outcome, Policy
 from epochfence.wire.codec import CONFLUENT_FRAME_BYTES, FRAME_BYTES, EventDecoder, frame, registry_id
@@ -22,10 +22,10 @@ _TOOL_CALLS: Final = INPUT_TOPICS.index("tool-calls")
 _TIMEOUTS: Final = INPUT_TOPICS.index("timeouts")
 _RESULTS: Final = INPUT_TOPICS.index("results")
 
-_WITHOUT_LABELS: Final[str] = schema_in(1, "tool_call")
-_WITHOUT_LABELS_HEADER: Final[bytes] = frame(_WITHOUT_LABELS)
-_FORMS: Final[list[str]] = [EVENT_SCHEMAS[topic] for topic in INPUT_TOPICS]
-_HEADERS: Final[list[bytes]] = [frame(form) for form in _FORMS]
+_TOOL_CALL_V1: Final[str] = schema_in(1, "tool_call")
+_TOOL_CALL_V1_HEADER: Final[bytes] = frame(_TOOL_CALL_V1)
+_SCHEMA_NAMES: Final[list[str]] = [EVENT_SCHEMAS[topic] for topic in INPUT_TOPICS]
+_HEADERS: Final[list[bytes]] = [frame(schema_name) for schema_name in _SCHEMA_NAMES]
 
 # The enum symbols that the fast path handles. Each list must be a prefix of the schema's enum.
 _POLICIES: Final = [Policy.COMPENSATE, Policy.REPLAY]
@@ -42,8 +42,8 @@ class EventFields:
     """
 
     def __init__(self, decoders: tuple[EventDecoder, ...]) -> None:
-        self._registered_forms = [decoder.registered_forms for decoder in decoders]
-        self._reader = Reader()
+        self._schema_names_by_id = [decoder.registered_forms for decoder in decoders]
+        self._reader = AvroReader()
         self.kind = EventType.NONE
         self.event_id = b""
         self.body: bytes | None = None
@@ -64,103 +64,103 @@ class EventFields:
         self.execution_id = b""
         self.outcome = Outcome.SUCCESS
 
-    def read(self, input: int, key: bytes, value: bytes) -> None:
+    def read(self, topic_index: int, key: bytes, value: bytes) -> None:
         """Parse a record from `INPUT_TOPICS[topic_index]`, whose call_id must equal `key`.
 
         Raises UnusualError, IndexError or UnicodeDecodeError.
         """
         reader = self._reader
-        form = self._skip_header(input, value)
-        is_newest = form == _FORMS[input]
-        if not is_newest and (input != _TOOL_CALLS or form != _WITHOUT_LABELS):
+        schema_name = self._read_header(topic_index, value)
+        is_current_schema = schema_name == _SCHEMA_NAMES[topic_index]
+        if not is_current_schema and (topic_index != _TOOL_CALLS or schema_name != _TOOL_CALL_V1):
             raise UnusualError
-        self.event_id = reader.text()
-        reader.skip_equal(key)
-        if input == _TOOL_CALLS:
+        self.event_id = reader.read_utf8()
+        reader.expect_bytes(key)
+        if topic_index == _TOOL_CALLS:
             self._read_tool_call()
-            if is_newest:
+            if is_current_schema:
                 self._skip_labels()
-        elif input == _TIMEOUTS:
+        elif topic_index == _TIMEOUTS:
             self._read_timeout()
-        elif input == _RESULTS:
-            self._read_answer(EventType.RESULT, _RESULT_OUTCOMES)
+        elif topic_index == _RESULTS:
+            self._read_result_or_compensation(EventType.RESULT, _RESULT_OUTCOMES)
         else:
-            self._read_answer(EventType.COMPENSATION, _COMPENSATION_OUTCOMES)
-        reader.end()
+            self._read_result_or_compensation(EventType.COMPENSATION, _COMPENSATION_OUTCOMES)
+        reader.expect_end()
 
-    def _skip_header(self, input: int, value: bytes) -> str:
+    def _read_header(self, topic_index: int, value: bytes) -> str:
         """Position the reader after the header. Return the writer's schema name, or "" if it is unknown."""
         # Confluent's magic byte.
         if value[0] == 0:
-            self._reader.begin(value, CONFLUENT_FRAME_BYTES)
-            return self._registered_forms[input].get(registry_id(value), "")
-        self._reader.begin(value, FRAME_BYTES)
-        if begins_with(value, _HEADERS[input]):
-            return _FORMS[input]
-        return _WITHOUT_LABELS if begins_with(value, _WITHOUT_LABELS_HEADER) else ""
+            self._reader.reset(value, CONFLUENT_FRAME_BYTES)
+            return self._schema_names_by_id[topic_index].get(registry_id(value), "")
+        self._reader.reset(value, FRAME_BYTES)
+        if starts_with(value, _HEADERS[topic_index]):
+            return _SCHEMA_NAMES[topic_index]
+        return _TOOL_CALL_V1 if starts_with(value, _TOOL_CALL_V1_HEADER) else ""
 
     def _read_tool_call(self) -> None:
         reader = self._reader
         self.kind = EventType.TOOL_CALL
-        self.tool = reader.text()
+        self.tool = reader.read_utf8()
         self._read_body()
-        self.idempotency_key = reader.text()
-        self.timeout_ms = reader.number()
-        self.policy = _POLICIES[reader.index(len(_POLICIES))]
-        self.orphans = _ORPHANS[reader.index(len(_ORPHANS))]
-        self.max_epochs = reader.number()
-        self.runner = reader.text()
+        self.idempotency_key = reader.read_utf8()
+        self.timeout_ms = reader.read_long()
+        self.policy = _POLICIES[reader.read_index(len(_POLICIES))]
+        self.orphans = _ORPHANS[reader.read_index(len(_ORPHANS))]
+        self.max_epochs = reader.read_long()
+        self.runner = reader.read_utf8()
         self._read_origin()
 
     def _skip_labels(self) -> None:
         """Skip the labels map, checking its size limits. Only a single Avro block is supported."""
         reader = self._reader
-        count = reader.number()
+        count = reader.read_long()
         if count < 0 or count > MAX_LABELS:
             raise UnusualError
         for _ in range(count):
-            if reader.skip_text() > MAX_LABEL_NAME_BYTES or reader.skip_text() > MAX_LABEL_BYTES:
+            if reader.skip_string() > MAX_LABEL_NAME_BYTES or reader.skip_string() > MAX_LABEL_BYTES:
                 raise UnusualError
-        if count > 0 and reader.number() != 0:
+        if count > 0 and reader.read_long() != 0:
             raise UnusualError
 
     def _read_timeout(self) -> None:
         reader = self._reader
         self.kind = EventType.TIMEOUT
         self._read_epoch()
-        self.incarnation = self._not_negative() if reader.is_present() else ANY_INCARNATION
-        self.cause = _CAUSES[reader.index(len(_CAUSES))]
+        self.incarnation = self._read_non_negative() if reader.read_presence() else ANY_INCARNATION
+        self.cause = _CAUSES[reader.read_index(len(_CAUSES))]
         self.body = None
         self._read_origin()
 
-    def _read_answer(self, kind: EventType, outcomes: list[Outcome]) -> None:
+    def _read_result_or_compensation(self, kind: EventType, outcomes: list[Outcome]) -> None:
         reader = self._reader
         self.kind = kind
         self._read_epoch()
-        self.incarnation = self._not_negative()
-        self.execution_id = reader.text()
-        self.outcome = outcomes[reader.index(len(outcomes))]
+        self.incarnation = self._read_non_negative()
+        self.execution_id = reader.read_utf8()
+        self.outcome = outcomes[reader.read_index(len(outcomes))]
         self._read_body()
         self._read_origin()
         if not self.execution_id or (self.body is None and self.outcome is Outcome.SUCCESS):
             raise UnusualError
 
     def _read_epoch(self) -> None:
-        if not self._reader.is_present():
+        if not self._reader.read_presence():
             raise UnusualError
-        self.epoch = self._reader.number()
+        self.epoch = self._reader.read_long()
         if self.epoch < 1:
             raise UnusualError
 
-    def _not_negative(self) -> i64:
-        number = self._reader.number()
+    def _read_non_negative(self) -> i64:
+        number = self._reader.read_long()
         if number < 0:
             raise UnusualError
         return number
 
     def _read_body(self) -> None:
-        self.body = self._reader.blob() if self._reader.is_present() else None
+        self.body = self._reader.read_bytes() if self._reader.read_presence() else None
 
     def _read_origin(self) -> None:
-        self._reader.skip_text()  # source
-        self.occurred_at_ms = self._reader.number()
+        self._reader.skip_string()  # source
+        self.occurred_at_ms = self._reader.read_long()

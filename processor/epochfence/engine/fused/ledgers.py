@@ -12,7 +12,7 @@ from typing import Final
 from librt.strings import BytesWriter
 from mypy_extensions import i64, u8
 
-from epochfence.engine.fused.digests import digest_of_entry
+from epochfence.engine.fused.digests import hash_ledger_entry
 from epochfence.engine.fused.events import EventFields
 from epochfence.engine.fused.reading import UnusualError
 from epochfence.protocol.admission import Parameters
@@ -24,74 +24,74 @@ from epochfence.protocol.vocabulary import RULES_VERSION
 _APPEND: Final = APPEND.encode()
 _HEAD: Final = HEAD.encode()
 _CLOSE: Final = CLOSE.encode()
-_WORDS: Final[dict[LedgerVerdict, bytes]] = {said: said.value.encode() for said in LedgerVerdict}
-_COUNT_DIGITS: Final = 18
+_ENCODED_VERDICTS: Final[dict[LedgerVerdict, bytes]] = {verdict: verdict.value.encode() for verdict in LedgerVerdict}
+_MAX_COUNT_DIGITS: Final = 18
 
 
-def _record_without_entries() -> CallRecord:
+def _build_empty_ledger() -> CallRecord:
     """Build a template record by having the reference rules close a new ledger, then resetting it to open."""
-    closing = request("", "name", CLOSE, None, None, 0, "", 0)
-    record = fold_ledger(None, closing, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
+    close_request = request("", "name", CLOSE, None, None, 0, "", 0)
+    record = fold_ledger(None, close_request, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
     assert record is not None
     record.settled_epoch = None
     record.call_seq = 0
     return record
 
 
-_WITHOUT_ENTRIES: Final = _record_without_entries()
+_EMPTY_LEDGER: Final = _build_empty_ledger()
 
 
-class LedgerRequest:
+class LedgerRequestHandler:
     """Decides one request at a time, and leaves the result in its attributes to avoid allocation."""
 
     def __init__(self) -> None:
         self.record: CallRecord | None = None
         """The new record, or None if the request changes nothing."""
-        self.answer = b""
+        self.response = b""
         """The payload of the decision."""
-        self._limits = b""
-        self._text = BytesWriter()
+        self._limits_suffix = b""
+        self._buffer = BytesWriter()
 
-    def state_limits(self, parameters: Parameters) -> None:
-        self._limits = f" {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
+    def set_limits(self, parameters: Parameters) -> None:
+        self._limits_suffix = f" {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
 
     def decide(
-        self, key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
+        self, table_key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
     ) -> None:
         """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules."""
         if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
             raise UnusualError
-        after = copy_record(_WITHOUT_ENTRIES if before is None else before)
+        after = copy_record(_EMPTY_LEDGER if before is None else before)
         previous_seq = after.commit_seq or 0
         if before is None:
-            after.call_id = key
+            after.call_id = table_key
             after.incarnation = offset
             after.opened_at_ms = timestamp_ms
         after.seq = seq
         after.call_seq += 1
         after.live_since_ms = timestamp_ms
-        said = _apply(after, event)
-        is_prolonged = said is LedgerVerdict.READ and before is not None and event.timeout_ms > 0
-        is_changed = said is LedgerVerdict.ENTERED or said is LedgerVerdict.CLOSED or is_prolonged
+        verdict = _apply(after, event)
+        extends_retention = verdict is LedgerVerdict.READ and before is not None and event.timeout_ms > 0
+        is_changed = verdict is LedgerVerdict.ENTERED or verdict is LedgerVerdict.CLOSED or extends_retention
         self.record = after if is_changed else None
-        self._write_line(said, after, before is not None or is_changed, previous_seq)
-        if said is LedgerVerdict.ENTERED:
-            self._text.write(event.body or b"")
-        self.answer = self._text.getvalue()
+        self._write_status_line(verdict, after, before is not None or is_changed, previous_seq)
+        if verdict is LedgerVerdict.ENTERED:
+            self._buffer.write(event.body or b"")
+        self.response = self._buffer.getvalue()
 
-    def _write_line(self, said: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
+    def _write_status_line(self, verdict: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
         """Write `<verdict> <incarnation> <count> <open|closed> <previous_seq> <retention_ms> <max_body_bytes>`."""
-        text = self._text
-        text.truncate(0)
-        text.write(_WORDS[said])
+        buffer = self._buffer
+        buffer.truncate(0)
+        buffer.write(_ENCODED_VERDICTS[verdict])
         if exists:
-            _write_decimal(text, after.incarnation or 0)
+            _write_decimal(buffer, after.incarnation or 0)
         else:
-            text.write(b" -1")
-        _write_decimal(text, after.live_epoch)
-        text.write(b" open" if after.settled_epoch is None else b" closed")
-        _write_decimal(text, previous_seq)
-        text.write(self._limits)
+            buffer.write(b" -1")
+        _write_decimal(buffer, after.live_epoch)
+        buffer.write(b" open" if after.settled_epoch is None else b" closed")
+        _write_decimal(buffer, previous_seq)
+        buffer.write(self._limits_suffix)
 
 
 def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
@@ -109,30 +109,30 @@ def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
 
 
 def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict:
-    expected = event.idempotency_key
-    if expected and (len(expected) > _COUNT_DIGITS or not expected.isdigit()):
+    expected_count = event.idempotency_key
+    if expected_count and (len(expected_count) > _MAX_COUNT_DIGITS or not expected_count.isdigit()):
         raise UnusualError
-    entry = digest_of_entry(event.event_id, body)
-    newest = after.content_digest
-    if event.event_id and newest is not None and entry == newest:
+    entry_digest = hash_ledger_entry(event.event_id, body)
+    latest_digest = after.content_digest
+    if event.event_id and latest_digest is not None and entry_digest == latest_digest:
         return LedgerVerdict.REPEATED
     if after.settled_epoch is not None:
         return LedgerVerdict.TOO_LATE
-    if expected and int(expected) != after.live_epoch:
+    if expected_count and int(expected_count) != after.live_epoch:
         return LedgerVerdict.OTHER_COUNT
     after.live_epoch += 1
     after.commit_seq = after.seq
-    after.content_digest = entry
+    after.content_digest = entry_digest
     return LedgerVerdict.ENTERED
 
 
-def _write_decimal(text: BytesWriter, number: i64) -> None:
+def _write_decimal(buffer: BytesWriter, number: i64) -> None:
     """Append a space and a non-negative integer in ASCII."""
-    text.append(32)
-    _write_digits(text, number)
+    buffer.append(32)
+    _write_digits(buffer, number)
 
 
-def _write_digits(text: BytesWriter, number: i64) -> None:
+def _write_digits(buffer: BytesWriter, number: i64) -> None:
     if number >= 10:
-        _write_digits(text, number // 10)
-    text.append(u8(48 + number % 10))
+        _write_digits(buffer, number // 10)
+    buffer.append(u8(48 + number % 10))

@@ -7,11 +7,11 @@ Only then is the partition updated. Any earlier step can therefore raise `Unusua
 
 from typing import Final
 
-from epochfence.engine.fused.calls import CASES, OPENED, Case, change_call, open_call
+from epochfence.engine.fused.calls import OPENED, TEMPLATES, DecisionTemplate, apply_event, open_call
 from epochfence.engine.fused.decisions import DecisionWriter
 from epochfence.engine.fused.events import EventFields
-from epochfence.engine.fused.ledgers import LedgerRequest
-from epochfence.engine.fused.reading import UnusualError, begins_with
+from epochfence.engine.fused.ledgers import LedgerRequestHandler
+from epochfence.engine.fused.reading import UnusualError, starts_with
 from epochfence.engine.merge import InputRecord
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
@@ -24,10 +24,10 @@ from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.wire.codec import MAX_RECORD_BYTES, EventDecoder
 from epochfence.wire.routing import murmur2_partition
 
-KNOWN_RULES: Final = (3,)
+SUPPORTED_RULES_VERSIONS: Final = (3,)
 """The rules versions for which this path is equivalent to the fold."""
 
-Answered = tuple[Verdict, Reason, bool]
+DecisionCountKey = tuple[Verdict, Reason, bool]
 """(verdict, reason, orphaned_effect)"""
 
 _LEDGER_PREFIX: Final = PREFIX.encode()
@@ -38,20 +38,20 @@ class FusedPath:
 
     def __init__(
         self,
-        number: int,
-        facts: TopicFacts,
+        partition_id: int,
+        topic_metadata: TopicFacts,
         partition: Partition,
         decoders: tuple[EventDecoder, ...],
         index: UnfinishedIndex | None = None,
     ) -> None:
-        self._index = index
-        self._number = number
-        self._partition_count = facts.partition_count
+        self._unfinished_index = index
+        self._partition_id = partition_id
+        self._partition_count = topic_metadata.partition_count
         self._partition = partition
         self._event = EventFields(decoders)
-        self._request = LedgerRequest()
-        self._writer = DecisionWriter(number, facts.input_topics, partition.rules_version)
-        self._counts = [0] * len(CASES)
+        self._ledger_handler = LedgerRequestHandler()
+        self._writer = DecisionWriter(partition_id, topic_metadata.input_topics, partition.rules_version)
+        self._counts = [0] * len(TEMPLATES)
         self._retention_ms = 0
         self._max_body_bytes = 0
 
@@ -60,94 +60,101 @@ class FusedPath:
         parameters = self._partition.parameters
         self._retention_ms = parameters.retention_ms
         self._max_body_bytes = parameters.max_body_bytes
-        self._request.state_limits(parameters)
+        self._ledger_handler.set_limits(parameters)
 
-    def move_counts_to(self, decided: dict[Answered, int]) -> None:
+    def drain_counts_into(self, totals: dict[DecisionCountKey, int]) -> None:
         """Add the counts of call decisions to `totals` and reset them."""
-        for case in CASES:
-            if self._counts[case.number]:
-                answered = case.verdict, case.reason, case.is_orphan
-                decided[answered] = decided.get(answered, 0) + self._counts[case.number]
-                self._counts[case.number] = 0
+        for template in TEMPLATES:
+            if self._counts[template.index]:
+                count_key = template.verdict, template.reason, template.is_orphan
+                totals[count_key] = totals.get(count_key, 0) + self._counts[template.index]
+                self._counts[template.index] = 0
 
-    def decide(self, at: InputRecord, key: bytes, value: bytes) -> bytes | None:
+    def decide(self, input_record: InputRecord, key: bytes, value: bytes) -> bytes | None:
         """Apply a record to the partition and return the encoded decision, in the form used for the hash chain.
 
         Return None, with no state changed, if the caller must fall back to the fold.
         """
         try:
-            self._admit(at, key, value)
+            self._parse_and_validate(input_record, key, value)
             call_id = key.decode()
             if self._event.kind is not EventType.TOOL_CALL:
-                return self._change(at, key, call_id)
+                return self._update_call(input_record, key, call_id)
             # Requests to ledgers (append-only lists) are encoded as ToolCalls with max_epochs 0.
             if self._event.max_epochs == 0:
-                return self._answer_request(at, key, call_id)
-            return self._open(at, key, call_id)
+                return self._handle_ledger_request(input_record, key, call_id)
+            return self._open_call(input_record, key, call_id)
         except (UnusualError, IndexError, UnicodeDecodeError):
             return None
 
-    def _admit(self, at: InputRecord, key: bytes, value: bytes) -> None:
+    def _parse_and_validate(self, input_record: InputRecord, key: bytes, value: bytes) -> None:
         """Parse the record into `self._event` and run the admission checks common to calls and ledgers."""
         if not 0 < len(key) <= MAX_CALL_ID_BYTES or key[0] == 0 or len(key) + len(value) > MAX_RECORD_BYTES:
             raise UnusualError
-        if murmur2_partition(key, self._partition_count) != self._number:
+        if murmur2_partition(key, self._partition_count) != self._partition_id:
             raise UnusualError
         event = self._event
-        event.read(at.input, key, value)
+        event.read(input_record.input_index, key, value)
         body = event.body
         if body is not None and len(body) > self._max_body_bytes:
             raise UnusualError
-        if event.kind is EventType.TOOL_CALL and at.timestamp_ms - event.occurred_at_ms > self._retention_ms:
+        if event.kind is EventType.TOOL_CALL and input_record.timestamp_ms - event.occurred_at_ms > self._retention_ms:
             raise UnusualError
 
-    def _open(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
+    def _open_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         if self._partition.record(call_id) is not None:
             raise UnusualError
-        after = open_call(call_id, self._event, self._partition.seq + 1, at.offset, at.timestamp_ms)
-        return self._accept(at, key, OPENED, None, after)
+        after = open_call(call_id, self._event, self._partition.seq + 1, input_record.offset, input_record.timestamp_ms)
+        return self._encode_and_store(input_record, key, OPENED, None, after)
 
-    def _change(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
+    def _update_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         before = self._partition.record(call_id)
         if before is None:
             raise UnusualError
         after = copy_record(before)
         after.seq = self._partition.seq + 1
         after.call_seq += 1
-        case = change_call(after, self._event, at.timestamp_ms)
-        if broken_transition(before, after, case.verdict, case.has_dispatch) is not None:
+        template = apply_event(after, self._event, input_record.timestamp_ms)
+        if broken_transition(before, after, template.verdict, template.has_dispatch) is not None:
             raise UnusualError
-        return self._accept(at, key, case, before, after)
+        return self._encode_and_store(input_record, key, template, before, after)
 
-    def _accept(self, at: InputRecord, key: bytes, case: Case, before: CallRecord | None, after: CallRecord) -> bytes:
+    def _encode_and_store(
+        self,
+        input_record: InputRecord,
+        key: bytes,
+        template: DecisionTemplate,
+        before: CallRecord | None,
+        after: CallRecord,
+    ) -> bytes:
         if broken_record(after) is not None:
             raise UnusualError
-        decision = self._writer.about_call(at, key, self._event, case, after)
+        decision = self._writer.encode_call_decision(input_record, key, self._event, template, after)
         self._partition.replace_call(before, after)
-        if self._index is not None:
+        if self._unfinished_index is not None:
             # For every fast-path transition, `to_snapshot_mark` would return the plain seq.
-            self._index.note(after, after.seq)
-        self._counts[case.number] += 1
-        self._advance(at)
+            self._unfinished_index.note(after, after.seq)
+        self._counts[template.index] += 1
+        self._advance(input_record)
         return decision
 
-    def _answer_request(self, at: InputRecord, key: bytes, call_id: str) -> bytes:
-        if len(key) == len(_LEDGER_PREFIX) or not begins_with(key, _LEDGER_PREFIX):
+    def _handle_ledger_request(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
+        if len(key) == len(_LEDGER_PREFIX) or not starts_with(key, _LEDGER_PREFIX):
             raise UnusualError
         table_key = key_in_table(call_id)
         before = self._partition.record(table_key)
         seq = self._partition.seq + 1
-        request = self._request
-        request.decide(table_key, before, self._event, seq, at.offset, at.timestamp_ms)
-        decision = self._writer.about_ledger(at, key, self._event, seq, request.answer)
-        after = request.record
+        handler = self._ledger_handler
+        handler.decide(table_key, before, self._event, seq, input_record.offset, input_record.timestamp_ms)
+        decision = self._writer.encode_ledger_decision(input_record, key, self._event, seq, handler.response)
+        after = handler.record
         if after is not None:
             if broken_ledger_change(before, after, seq) is not None:
                 raise UnusualError
             self._partition.replace_ledger(before, after, self._event.timeout_ms)
-        self._advance(at)
+        self._advance(input_record)
         return decision
 
-    def _advance(self, at: InputRecord) -> None:
+    def _advance(self, input_record: InputRecord) -> None:
         self._partition.seq += 1
-        self._partition.note_time(at.timestamp_ms)
+        self._partition.note_time(input_record.timestamp_ms)

@@ -13,104 +13,104 @@ class UnusualError(Exception):
     """The fast path cannot handle this record. It may still be valid, so the caller falls back to the general path."""
 
 
-class Reader:
+class AvroReader:
     """A reusable cursor. Methods raise UnusualError, UnicodeDecodeError, or IndexError on truncated input."""
 
     def __init__(self) -> None:
         self._data = b""
-        self._at: i64 = 0
+        self._offset: i64 = 0
 
-    def begin(self, data: bytes, at: i64) -> None:
+    def reset(self, data: bytes, offset: i64) -> None:
         self._data = data
-        self._at = at
+        self._offset = offset
 
-    def end(self) -> None:
-        if self._at != len(self._data):
+    def expect_end(self) -> None:
+        if self._offset != len(self._data):
             raise UnusualError
 
-    def number(self) -> i64:
+    def read_long(self) -> i64:
         """Read a zigzag varint of at most nine bytes, so that it cannot overflow an i64."""
         data = self._data
-        at = self._at
-        byte: i64 = data[at]
+        offset = self._offset
+        byte: i64 = data[offset]
         zigzag: i64 = byte & 127
         shift: i64 = 7
         while byte > 127:
             if shift > 56:
                 raise UnusualError
-            at += 1
-            byte = data[at]
+            offset += 1
+            byte = data[offset]
             zigzag |= (byte & 127) << shift
             shift += 7
-        self._at = at + 1
+        self._offset = offset + 1
         return (zigzag >> 1) ^ -(zigzag & 1)
 
-    def index(self, count: i64) -> i64:
+    def read_index(self, count: i64) -> i64:
         """Read a single-byte enum or union index in `range(count)`."""
-        byte: i64 = self._data[self._at]
+        byte: i64 = self._data[self._offset]
         if byte & 1 or byte >= 2 * count:
             raise UnusualError
-        self._at += 1
+        self._offset += 1
         return byte >> 1
 
-    def is_present(self) -> bool:
+    def read_presence(self) -> bool:
         """Read the tag of a ["null", X] union and return whether a value follows."""
-        return self.index(2) == 1
+        return self.read_index(2) == 1
 
-    def boolean(self) -> bool:
-        byte: i64 = self._data[self._at]
+    def read_boolean(self) -> bool:
+        byte: i64 = self._data[self._offset]
         if byte > 1:
             raise UnusualError
-        self._at += 1
+        self._offset += 1
         return byte == 1
 
     def skip_bytes(self) -> i64:
         """Skip a length-prefixed value and return its length."""
-        length = self.number()
-        if length < 0 or length > len(self._data) - self._at:
+        length = self.read_long()
+        if length < 0 or length > len(self._data) - self._offset:
             raise UnusualError
-        self._at += length
+        self._offset += length
         return length
 
-    def skip_text(self) -> i64:
+    def skip_string(self) -> i64:
         """Validate and skip a UTF-8 string, and return its length in bytes."""
         length = self.skip_bytes()
-        if not _is_ascii(self._data, self._at - length, self._at):
-            self._last(length).decode()
+        if not _is_ascii(self._data, self._offset - length, self._offset):
+            self._slice_previous(length).decode()
         return length
 
-    def blob(self) -> bytes:
-        return self._last(self.skip_bytes())
+    def read_bytes(self) -> bytes:
+        return self._slice_previous(self.skip_bytes())
 
-    def text(self) -> bytes:
-        return self._last(self.skip_text())
+    def read_utf8(self) -> bytes:
+        return self._slice_previous(self.skip_string())
 
-    def skip_equal(self, expected: bytes) -> None:
+    def expect_bytes(self, expected: bytes) -> None:
         """Skip a length-prefixed value that must equal `expected`."""
         length = self.skip_bytes()
-        if length != len(expected) or not _has_at(self._data, self._at - length, expected):
+        if length != len(expected) or not _matches_at(self._data, self._offset - length, expected):
             raise UnusualError
 
-    def _last(self, length: i64) -> bytes:
-        return self._data[self._at - length : self._at]
+    def _slice_previous(self, length: i64) -> bytes:
+        return self._data[self._offset - length : self._offset]
 
 
-def begins_with(data: bytes, start: bytes) -> bool:
+def starts_with(data: bytes, prefix: bytes) -> bool:
     """Like `bytes.startswith`, but faster for short prefixes when compiled."""
-    return len(data) >= len(start) and _has_at(data, 0, start)
+    return len(data) >= len(prefix) and _matches_at(data, 0, prefix)
 
 
-def _has_at(data: bytes, start: i64, part: bytes) -> bool:
-    length: i64 = len(part)
-    done: i64 = 0
-    while done + 8 <= length:
-        if read_i64_le(data, start + done) != read_i64_le(part, done):
+def _matches_at(data: bytes, start: i64, expected: bytes) -> bool:
+    length: i64 = len(expected)
+    compared: i64 = 0
+    while compared + 8 <= length:
+        if read_i64_le(data, start + compared) != read_i64_le(expected, compared):
             return False
-        done += 8
-    while done < length:
-        if data[start + done] != part[done]:
+        compared += 8
+    while compared < length:
+        if data[start + compared] != expected[compared]:
             return False
-        done += 1
+        compared += 1
     return True
 
 

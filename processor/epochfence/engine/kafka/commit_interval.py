@@ -8,18 +8,20 @@ from typing import NamedTuple
 
 BACKLOG_RECORDS = 10_000
 """With this many undecided records, a worker has a backlog."""
-_GROWTH = 10
-_LONGEST_MS = 1_000
-_SHARE_OF_TIMEOUT = 0.1
+_BACKLOG_FACTOR = 10
+_MAX_INTERVAL_MS = 1_000
+_MAX_TIMEOUT_FRACTION = 0.1
 
 
 class CommitInterval(NamedTuple):
     """The longest time from the first decision of a transaction to its commit."""
 
-    usual_s: float
+    normal_s: float
     under_backlog_s: float
 
 
-def commit_interval(commit_interval_ms: int, transaction_timeout_ms: int) -> CommitInterval:
-    grown_ms = min(_GROWTH * commit_interval_ms, _LONGEST_MS, _SHARE_OF_TIMEOUT * transaction_timeout_ms)
-    return CommitInterval(commit_interval_ms / 1000, max(commit_interval_ms, grown_ms) / 1000)
+def compute_commit_interval(commit_interval_ms: int, transaction_timeout_ms: int) -> CommitInterval:
+    backlog_ms = min(
+        _BACKLOG_FACTOR * commit_interval_ms, _MAX_INTERVAL_MS, _MAX_TIMEOUT_FRACTION * transaction_timeout_ms
+    )
+    return CommitInterval(commit_interval_ms / 1000, max(commit_interval_ms, backlog_ms) / 1000)

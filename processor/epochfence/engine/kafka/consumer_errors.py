@@ -27,7 +27,7 @@ class ConsumerFencedError(FencedError):
 
 
 # Unlike other clients, the processor tolerates authentication failures, to survive a credential rotation.
-_PASSING = PASSING | {KafkaError._AUTHENTICATION}
+_TOLERATED_CODES = PASSING | {KafkaError._AUTHENTICATION}
 
 
 def is_end_of_partition(message: Message) -> bool:
@@ -35,16 +35,16 @@ def is_end_of_partition(message: Message) -> bool:
     return error is not None and error.code() == KafkaError._PARTITION_EOF
 
 
-def fetch_fault(message: Message, group: str = "of the processors") -> EpochfenceError | None:
+def classify_fetch_error(message: Message, group: str = "of the processors") -> EpochfenceError | None:
     """Return the exception to raise for an error event, or log it and return None if it is transient.
 
     An unreadable record halts its partition rather than being skipped. `group` is used only in messages.
     """
     error = message.error()
     assert error is not None
-    where = f"{message.topic()}[{message.partition()}]@{message.offset()}"
+    location = f"{message.topic()}[{message.partition()}]@{message.offset()}"
     code = error.code()
-    if code in _PASSING:
+    if code in _TOLERATED_CODES:
         log.warning("the cluster has a problem", error=error.name(), why=error.str())
         return None
     if code in (KafkaError.FENCED_INSTANCE_ID, KafkaError._FATAL) or error.fatal():
@@ -52,7 +52,7 @@ def fetch_fault(message: Message, group: str = "of the processors") -> Epochfenc
     if code in GONE:
         return PartitionFaultError(
             message.partition() or 0,
-            f"{where}: records that were not decided yet are gone ({error.str()}). Nothing was skipped. "
+            f"{location}: records that were not decided yet are gone ({error.str()}). Nothing was skipped. "
             "`epochfence repair` shows the way out",
         )
     if code in NO_TOPIC:  # the topic may be back soon; otherwise the next start reports it
@@ -64,15 +64,15 @@ def fetch_fault(message: Message, group: str = "of the processors") -> Epochfenc
     if message.topic() is None:
         return ClusterError(f"the consumer cannot continue: {error.str()}")
     if passes_by_itself(error, message.partition()):
-        log.warning("the cluster has a problem", where=where, error=error.name(), why=error.str())
+        log.warning("the cluster has a problem", where=location, error=error.name(), why=error.str())
         return None
-    why = f"{where}: a record cannot be read: {error.str()}. Nothing was skipped"
-    return PartitionFaultError(message.partition() or 0, why)
+    reason = f"{location}: a record cannot be read: {error.str()}. Nothing was skipped"
+    return PartitionFaultError(message.partition() or 0, reason)
 
 
-def place_of_bug(error: Exception) -> str:
+def describe_bug(error: Exception) -> str:
     """Format an exception for the log. Unexpected types omit the message, which could leak payloads."""
     if isinstance(error, InvariantError | RecordTooLargeError):
         return f"{type(error).__name__}: {error}"
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__} in {place.name}, {Path(place.filename).name}:{place.lineno}"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__} in {frame.name}, {Path(frame.filename).name}:{frame.lineno}"

@@ -14,65 +14,65 @@ from contextlib import contextmanager
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.text.printable import printable
 
-_LOOK_EVERY_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 
 
-def _nothing() -> None:
+def _always_live() -> None:
     return None
 
 
-class Overseer:
+class HangGuard:
     """Checks deadlines in one background thread. A thread per call would add two context switches per transaction.
 
     `check_liveness` returns a description of any other problem that should end the process, or None.
     """
 
-    def __init__(self, amiss: Callable[[], str | None] = _nothing) -> None:
-        self._amiss = amiss
+    def __init__(self, check_liveness: Callable[[], str | None] = _always_live) -> None:
+        self._check_liveness = check_liveness
         self.failure: EpochfenceError | None = None
         """The error that the process is already exiting with. It is reported if the cleanup hangs."""
-        self._watched: tuple[str, float] | None = None
+        self._current_step: tuple[str, float] | None = None
         """(description, monotonic deadline)."""
-        self._looker: threading.Thread | None = None
-        self._over = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._stop_event = threading.Event()
 
     def start(self) -> None:
-        if self._looker is None:
-            self._looker = threading.Thread(target=self._look_on, name="overseer", daemon=True)
-            self._looker.start()
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="overseer", daemon=True)
+            self._thread.start()
 
     def stop(self) -> None:
-        self._over.set()
-        if self._looker is not None:
-            self._looker.join()
+        self._stop_event.set()
+        if self._thread is not None:
+            self._thread.join()
 
     @contextmanager
-    def watching(self, step: str, within_s: float) -> Iterator[None]:
+    def limit(self, step: str, timeout_s: float) -> Iterator[None]:
         """Exit the process if the block exceeds `timeout_s`. `step` completes the message "could not …"."""
         self.start()
-        outer, self._watched = self._watched, (step, time.monotonic() + within_s)
+        outer_step, self._current_step = self._current_step, (step, time.monotonic() + timeout_s)
         try:
             yield
         finally:
-            self._watched = outer
+            self._current_step = outer_step
 
-    def _look_on(self) -> None:
-        before: str | None = None
-        while not self._over.wait(_LOOK_EVERY_S):
-            why = self._overdue() or self._amiss()
+    def _run(self) -> None:
+        previous_problem: str | None = None
+        while not self._stop_event.wait(_CHECK_INTERVAL_S):
+            problem = self._check_deadline() or self._check_liveness()
             # Require two consecutive failures, so that a process resuming from suspension has time to finish the call.
-            if why is not None and why == before:
+            if problem is not None and problem == previous_problem:
                 advice = "A new start continues, and no event is lost or decided twice"
-                _end(self.failure or ClusterError(f"{why}. {advice}"))
-            before = why
+                _exit_with_error(self.failure or ClusterError(f"{problem}. {advice}"))
+            previous_problem = problem
 
-    def _overdue(self) -> str | None:
-        watched = self._watched
-        if watched is None or time.monotonic() <= watched[1]:
+    def _check_deadline(self) -> str | None:
+        current_step = self._current_step
+        if current_step is None or time.monotonic() <= current_step[1]:
             return None
-        return f"could not {watched[0]}: librdkafka has not returned within its time limit"
+        return f"could not {current_step[0]}: librdkafka has not returned within its time limit"
 
 
-def _end(error: EpochfenceError) -> None:
+def _exit_with_error(error: EpochfenceError) -> None:
     print(f"epochfence: {printable(str(error))}", file=sys.stderr, flush=True)
     os._exit(error.exit_code)

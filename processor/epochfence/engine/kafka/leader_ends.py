@@ -19,105 +19,107 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import IsolationLevel, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from epochfence.engine.timeout_gate import ANSWERS, InputEnd
+from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.kafka.reconnect import close_admin, lasting_admin
 from epochfence.logger import Log
 
 log = Log()
 
-VALID_S: Final = 1.5
+WATERMARK_TTL_S: Final = 1.5
 """How long a leader's response is trusted. By default, Kafka replaces a silent leader after 9 seconds."""
 _DISTRUST_S: Final = 30.0
 """How long the consumer may need to find a new leader: one request timeout plus a few connection attempts."""
-_ASK_EVERY_S: Final = 0.5
-_ASK_TIMEOUT_S: Final = 5.0
-_RECONNECT_S: Final = 3.0
+_POLL_INTERVAL_S: Final = 0.5
+_REQUEST_TIMEOUT_S: Final = 5.0
+_RECONNECT_INTERVAL_S: Final = 3.0
 """Rate-limits new admin clients, because each one authenticates again."""
 _LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
-Place = tuple[str, int]
+TopicPartitionKey = tuple[str, int]
 
 
-class _Answer(NamedTuple):
+class _LeaderWatermark(NamedTuple):
     high_watermark: int
     valid_until_s: float
 
 
-class LeaderEnds(threading.Thread):
+class LeaderEndPoller(threading.Thread):
     """A thread with its own connections. `input_topics` is in INPUT_TOPICS order. Times are monotonic."""
 
     def __init__(self, admin_config: Mapping[str, Any], input_topics: tuple[str, ...]) -> None:
         super().__init__(name="leader ends", daemon=True)
         self._admin = lasting_admin(admin_config)
         self._topics = input_topics
-        self._places: list[Place] = []
-        self._answers: dict[Place, _Answer] = {}
+        self._topic_partitions: list[TopicPartitionKey] = []
+        self._watermarks: dict[TopicPartitionKey, _LeaderWatermark] = {}
         self._distrust_until_s = 0.0
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
 
-    def follow(self, partitions: Iterable[int], now_s: float) -> None:
+    def set_partitions(self, partitions: Iterable[int], now_s: float) -> None:
         """Poll these partitions from now on. For a new one, the consumer's own end offset is trusted at first."""
-        places = [(self._topics[number], partition) for partition in partitions for number in ANSWERS]
-        for place in set(places).difference(self._places):
-            self._answers[place] = _Answer(0, now_s + VALID_S)
-        self._places = places
+        topic_partitions = [
+            (self._topics[input_index], partition) for partition in partitions for input_index in REPLY_INPUTS
+        ]
+        for key in set(topic_partitions).difference(self._topic_partitions):
+            self._watermarks[key] = _LeaderWatermark(0, now_s + WATERMARK_TTL_S)
+        self._topic_partitions = topic_partitions
 
     def confirm(self, partition: int, ends: Mapping[int, InputEnd]) -> dict[int, InputEnd]:
         """Combine the consumer's end offsets with each leader's latest high watermark and its expiry."""
         confirmed = {}
-        for number, end in ends.items():
-            answer = self._answers[self._topics[number], partition]
-            high_watermark = max(end.high_watermark, answer.high_watermark)
-            confirmed[number] = InputEnd(end.fetched_to, high_watermark, answer.valid_until_s)
+        for input_index, end in ends.items():
+            watermark = self._watermarks[self._topics[input_index], partition]
+            high_watermark = max(end.high_watermark, watermark.high_watermark)
+            confirmed[input_index] = InputEnd(end.fetched_to, high_watermark, watermark.valid_until_s)
         return confirmed
 
     def run(self) -> None:
         is_failing = False
         reconnect_at_s = 0.0
-        while not self._over.wait(_ASK_EVERY_S):
+        while not self._stop_event.wait(_POLL_INTERVAL_S):
             try:
-                self._ask(separately=is_failing)
+                self._fetch_watermarks(separately=is_failing)
             except (EpochfenceError, KafkaException) as error:
-                if not is_failing and not self._over.is_set():
+                if not is_failing and not self._stop_event.is_set():
                     log.warning("timeouts may wait for a leader of results or compensations", why=str(error))
                 is_failing = True
                 self._distrust_until_s = time.monotonic() + _DISTRUST_S
                 if time.monotonic() >= reconnect_at_s:
                     close_admin(self._admin)  # the next client looks the leaders up again
-                    reconnect_at_s = time.monotonic() + _RECONNECT_S
+                    reconnect_at_s = time.monotonic() + _RECONNECT_INTERVAL_S
             else:
                 is_failing = False
         close_admin(self._admin)
 
     def stop(self) -> None:
-        self._over.set()
+        self._stop_event.set()
 
-    def _ask(self, *, separately: bool) -> None:
+    def _fetch_watermarks(self, *, separately: bool) -> None:
         """Update `_watermarks`. Raises ClusterError if any partition fails.
 
         A request waits for its slowest leader. `separately` sends one per partition, so that the others are not
         delayed.
         """
-        places = self._places
-        if not places:
+        topic_partitions = self._topic_partitions
+        if not topic_partitions:
             return
-        asked_s = time.monotonic()
-        futures: dict[Future[Any], Place] = {}
-        for group in [[place] for place in places] if separately else [places]:
-            asked = {TopicPartition(*place): _LATEST for place in group}
-            answers = self._admin.list_offsets(
-                asked, isolation_level=IsolationLevel.READ_UNCOMMITTED, request_timeout=_ASK_TIMEOUT_S
+        requested_at_s = time.monotonic()
+        futures: dict[Future[Any], TopicPartitionKey] = {}
+        for batch in [[key] for key in topic_partitions] if separately else [topic_partitions]:
+            request = {TopicPartition(*key): _LATEST for key in batch}
+            responses = self._admin.list_offsets(
+                request, isolation_level=IsolationLevel.READ_UNCOMMITTED, request_timeout=_REQUEST_TIMEOUT_S
             )
-            futures |= {future: (place.topic, place.partition) for place, future in answers.items()}
-        valid_until_s = asked_s if asked_s < self._distrust_until_s else asked_s + VALID_S
-        unanswered = []
+            futures |= {future: (key.topic, key.partition) for key, future in responses.items()}
+        valid_until_s = requested_at_s if requested_at_s < self._distrust_until_s else requested_at_s + WATERMARK_TTL_S
+        failed = []
         for future in as_completed(futures):
             # If the request to a leader times out, librdkafka reports no error, only a negative offset.
             if future.exception() is not None or future.result().offset < 0:
-                unanswered.append(futures[future])
+                failed.append(futures[future])
             else:
-                self._answers[futures[future]] = _Answer(future.result().offset, valid_until_s)
-        if unanswered:
-            topic, partition = min(unanswered)
+                self._watermarks[futures[future]] = _LeaderWatermark(future.result().offset, valid_until_s)
+        if failed:
+            topic, partition = min(failed)
             raise ClusterError(f"no leader has reported the end of {topic}[{partition}]")

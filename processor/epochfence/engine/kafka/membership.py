@@ -26,15 +26,15 @@ from epochfence.settings import Settings
 
 log = Log()
 
-_ASK_TIMEOUT_S = 5.0
-_JOINS_WITHIN_S = 3.0
+_REQUEST_TIMEOUT_S = 5.0
+_JOIN_WAIT_S = 3.0
 """Another process with this slot first takes over the transactional id, and joins the group within this time."""
-_ASK_EVERY_S = 5.0
-_WATCH_EVERY_S = 0.2
-_EXPIRES_WITHIN_S = 2.0
+_EVICTION_CHECK_INTERVAL_S = 5.0
+_POLL_INTERVAL_S = 0.2
+_EXPIRY_MARGIN_S = 2.0
 """How long after a session timeout the coordinator may take to remove the member."""
-_STABLE_WITHIN_S = 30.0
-_SETTLED = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD})
+_REBALANCE_WAIT_S = 30.0
+_NOT_REBALANCING = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD})
 
 
 def is_other_member(listed_id: str | None, own_id_before: str, own_id_after: str, *, is_fenced: bool = False) -> bool:
@@ -49,88 +49,88 @@ def is_other_member(listed_id: str | None, own_id_before: str, own_id_after: str
 
 
 class Membership:
-    def __init__(self, settings: Settings, bootstrap: str, slot: str, member_id: Callable[[], str]) -> None:
-        self._config, self._slot, self._member_id = admin_config(settings, bootstrap), slot, member_id
+    def __init__(self, settings: Settings, bootstrap: str, slot: str, get_member_id: Callable[[], str]) -> None:
+        self._config, self._slot, self._get_member_id = admin_config(settings, bootstrap), slot, get_member_id
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
-        self._outside_since: float | None = time.monotonic()
-        self._missed = 0
-        self._session_s = settings.session_timeout_ms / 1000
+        self._unassigned_since_s: float | None = time.monotonic()
+        self._times_unlisted = 0
+        self._session_timeout_s = settings.session_timeout_ms / 1000
 
     @property
-    def is_settled(self) -> bool:
+    def has_assignment(self) -> bool:
         """Whether the slot has received its assignment, which may be empty."""
-        return self._outside_since is None
+        return self._unassigned_since_s is None
 
-    def joined(self) -> None:
-        self._outside_since = None
+    def on_assigned(self) -> None:
+        self._unassigned_since_s = None
 
-    def left(self) -> None:
-        self._outside_since, self._missed = time.monotonic(), 0
+    def on_unassigned(self) -> None:
+        self._unassigned_since_s, self._times_unlisted = time.monotonic(), 0
 
-    def raise_if_forgotten(self) -> None:
+    def raise_if_evicted(self) -> None:
         """Raise ClusterError if the worker awaits an assignment from a group that no longer lists it."""
-        if self._outside_since is None or time.monotonic() - self._outside_since < _ASK_EVERY_S:
+        if self._unassigned_since_s is None or time.monotonic() - self._unassigned_since_s < _EVICTION_CHECK_INTERVAL_S:
             return
-        self._outside_since = time.monotonic()
+        self._unassigned_since_s = time.monotonic()
         try:
-            described = self._described()
+            description = self._fetch_description()
         except ClusterError as error:
             log.warning("waiting for the cluster", why=str(error))
             return
-        is_known = described is not None and any(m.member_id == self._member_id() for m in described.members)
-        is_settled = described is None or described.state in _SETTLED
-        self._missed = self._missed + 1 if is_settled and not is_known else 0
+        is_listed = description is not None and any(m.member_id == self._get_member_id() for m in description.members)
+        is_group_stable = description is None or description.state in _NOT_REBALANCING
+        self._times_unlisted = self._times_unlisted + 1 if is_group_stable and not is_listed else 0
         # Tolerate one miss, as the consumer may be about to join.
-        if self._missed > 1:
+        if self._times_unlisted > 1:
             raise ClusterError(f"the group {self._group} has forgotten this slot. A new start joins it again")
 
     def is_replaced(self, *, is_fenced: bool = False) -> bool:
         """Whether the group lists another member for the slot. Raises ClusterError if no broker answers."""
-        deadline = time.monotonic() + _JOINS_WITHIN_S
+        deadline = time.monotonic() + _JOIN_WAIT_S
         while True:
-            own_id = self._member_id()
-            listed_id = self._listed_id(self._described())
-            if is_other_member(listed_id, own_id, self._member_id(), is_fenced=is_fenced):
+            own_id = self._get_member_id()
+            listed_id = self._find_slot_member(self._fetch_description())
+            if is_other_member(listed_id, own_id, self._get_member_id(), is_fenced=is_fenced):
                 return True
             if time.monotonic() > deadline:
                 return False
-            time.sleep(_WATCH_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
-    def is_replacement_alive(self, stopping: Callable[[], bool]) -> bool:
+    def is_replacement_alive(self, should_stop: Callable[[], bool]) -> bool:
         """Wait to see whether the slot's member outlives a session. Close the consumer first. Raises ClusterError.
 
         The wait starts once the group is stable, because a member that is waiting to join does not expire.
         """
-        give_up_at = time.monotonic() + _STABLE_WITHIN_S
+        deadline = time.monotonic() + _REBALANCE_WAIT_S
         expires_at: float | None = None
-        while not stopping():
-            asked_at = time.monotonic()
-            described = self._described()
-            if described is None or self._listed_id(described) is None:
+        while not should_stop():
+            requested_at = time.monotonic()
+            description = self._fetch_description()
+            if description is None or self._find_slot_member(description) is None:
                 return False
             if expires_at is not None:
-                if asked_at > expires_at:
+                if requested_at > expires_at:
                     return True
-            elif described.state == ConsumerGroupState.STABLE:
-                expires_at = time.monotonic() + self._session_s + _EXPIRES_WITHIN_S
-            elif asked_at > give_up_at:
+            elif description.state == ConsumerGroupState.STABLE:
+                expires_at = time.monotonic() + self._session_timeout_s + _EXPIRY_MARGIN_S
+            elif requested_at > deadline:
                 return False
-            time.sleep(_WATCH_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
         return False
 
-    def _listed_id(self, described: ConsumerGroupDescription | None) -> str | None:
-        members = [] if described is None else described.members
+    def _find_slot_member(self, description: ConsumerGroupDescription | None) -> str | None:
+        members = [] if description is None else description.members
         return next((member.member_id for member in members if member.group_instance_id == self._slot), None)
 
-    def _described(self) -> ConsumerGroupDescription | None:
+    def _fetch_description(self) -> ConsumerGroupDescription | None:
         """Describe the group, or return None if it does not exist."""
         admin = lasting_admin(self._config)
         try:
-            future = request_description(admin, self._group, _ASK_TIMEOUT_S)
+            future = request_description(admin, self._group, _REQUEST_TIMEOUT_S)
             if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
                 return None
-            described: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
-            return described
+            description: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
+            return description
         finally:
             # A traceback would otherwise keep the client alive until the next garbage collection.
             close_admin(admin)

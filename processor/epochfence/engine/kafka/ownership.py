@@ -15,6 +15,6 @@ from confluent_kafka import TopicPartition
 from epochfence.log.interface import TopicFacts
 
 
-def owned_partitions(facts: TopicFacts, assigned: Iterable[TopicPartition]) -> list[int]:
-    of_tool_calls = (place.partition for place in assigned if place.topic == facts.input_topics[0])
-    return sorted(number for number in of_tool_calls if number < facts.partition_count)
+def get_owned_partitions(topic_metadata: TopicFacts, assigned: Iterable[TopicPartition]) -> list[int]:
+    call_partitions = (item.partition for item in assigned if item.topic == topic_metadata.input_topics[0])
+    return sorted(partition for partition in call_partitions if partition < topic_metadata.partition_count)

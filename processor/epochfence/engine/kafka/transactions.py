@@ -43,8 +43,8 @@ from typing import Any, Final, NoReturn
 
 from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent, TopicPartition
 
-from epochfence.engine.kafka.hang_guard import Overseer
-from epochfence.engine.kafka.transaction_size import Pace
+from epochfence.engine.kafka.hang_guard import HangGuard
+from epochfence.engine.kafka.transaction_size import TransactionPacer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
 from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
 from epochfence.log.kafka.admin_requests import compression_advice, missing_right
@@ -56,20 +56,20 @@ log = Log()
 
 _POLL_EVERY: Final = 2_000
 _MAX_RECORDS: Final = 40_000
-_LONG_RECORDS: Final = 200_000
+_EXTEND_AT_RECORDS: Final = 200_000
 """Larger transactions get the extended timeout. They occur when many calls expire at once after a long idle period."""
-_LONGEST_MS: Final = 900_000
+_MAX_TIMEOUT_MS: Final = 900_000
 """Kafka's default for transaction.max.timeout.ms."""
-_KEPT_MAX_RECORDS: Final = 2_000
-_KEPT_MAX_BYTES: Final = 1 << 20
-_LEAST_PATIENCE_S: Final = 10.0
-_OVERDUE_S: Final = 3.0
+_BUFFER_MAX_RECORDS: Final = 2_000
+_BUFFER_MAX_BYTES: Final = 1 << 20
+_MIN_CALL_TIMEOUT_S: Final = 10.0
+_HANG_MARGIN_S: Final = 3.0
 """How far a librdkafka call may exceed its timeout before it counts as hung."""
 _NO_PROGRESS_S: Final = 60.0
 """A throttled transaction fails if none of its records is acknowledged for this long."""
-_CONNECT_S: Final = 1.0
-_CHECK_AGAIN_S: Final = 1.0
-_ABORT_S: Final = 1.0
+_CONNECT_TIMEOUT_S: Final = 1.0
+_RESEND_OFFSETS_AFTER_S: Final = 1.0
+_ABORT_TIMEOUT_S: Final = 1.0
 """An abort usually takes milliseconds. If it times out, the replacement producer ends the transaction."""
 
 _FENCED_CODES: Final = frozenset(
@@ -82,21 +82,23 @@ _FENCED_CODES: Final = frozenset(
 )
 
 
-_TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
+_TOO_LARGE_CODES: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
 # librdkafka's message for a connection that failed before any request.
-_NEVER_UP: Final = re.compile(r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|AUTH_\w+|APIVERSION_QUERY)\b")
+_NEVER_CONNECTED: Final = re.compile(
+    r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|AUTH_\w+|APIVERSION_QUERY)\b"
+)
 
-_NEEDS: Final = {
+_ACL_BY_ERROR: Final = {
     KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED: "WRITE on the transactional id {}",
     KafkaError.TOPIC_AUTHORIZATION_FAILED: "WRITE on the topic decisions or epoch-table",
     KafkaError.GROUP_AUTHORIZATION_FAILED: "READ on the processors' group",
 }
 
 
-def patience_s(transaction_timeout_ms: int) -> float:
+def get_call_timeout_s(transaction_timeout_ms: int) -> float:
     """Return the timeout for one transactional API call. After that, the broker may have aborted the transaction."""
-    return max(_LEAST_PATIENCE_S, transaction_timeout_ms / 1000)
+    return max(_MIN_CALL_TIMEOUT_S, transaction_timeout_ms / 1000)
 
 
 class TransactionAbortedError(Exception):
@@ -111,18 +113,18 @@ class ConnectionWatch:
     """
 
     def __init__(self) -> None:
-        self.lost: str | None = None
+        self.replace_reason: str | None = None
         """Why the producer must be replaced before the next transaction, or None."""
 
-    def log(self, level: int, message: str, *arguments: object) -> None:
+    def log(self, level: int, message: str, *args: object) -> None:
         """Handle a line. It starts with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a timeout."""
-        LIBRDKAFKA_LOGGER.log(level, message, *arguments)
-        said = message % arguments if arguments else message
-        if said.startswith("REQTMOUT") or (said.startswith("FAIL") and _NEVER_UP.search(said) is None):
-            self.lost = said
+        LIBRDKAFKA_LOGGER.log(level, message, *args)
+        line = message % args if args else message
+        if line.startswith("REQTMOUT") or (line.startswith("FAIL") and _NEVER_CONNECTED.search(line) is None):
+            self.replace_reason = line
 
 
-OpenProducer = Callable[[dict[str, Any]], Producer]
+ProducerFactory = Callable[[dict[str, Any]], Producer]
 
 
 class Transactions:
@@ -133,68 +135,68 @@ class Transactions:
 
     def __init__(
         self,
-        open_producer: OpenProducer,
+        open_producer: ProducerFactory,
         config: dict[str, Any],
         transaction_timeout_ms: int,
         topic: str | None = None,
-        overseer: Overseer | None = None,
+        hang_guard: HangGuard | None = None,
     ) -> None:
-        self._open, self._topic = open_producer, topic
-        self._overseer = overseer or Overseer()
-        self._is_long = False
+        self._open_producer, self._topic = open_producer, topic
+        self._hang_guard = hang_guard or HangGuard()
+        self._is_extended = False
         """Whether the current producer has the extended transaction timeout."""
-        self._is_for_quota = False
-        self._usual_ms, self._longest_ms = transaction_timeout_ms, _LONGEST_MS
-        self.pace = Pace(transaction_timeout_ms / 1000)
-        self.throttle_listeners: list[Callable[[float], None]] = [self.pace.throttled]
+        self._is_extended_for_quota = False
+        self._normal_timeout_ms, self._extended_timeout_ms = transaction_timeout_ms, _MAX_TIMEOUT_MS
+        self.pacer = TransactionPacer(transaction_timeout_ms / 1000)
+        self.throttle_listeners: list[Callable[[float], None]] = [self.pacer.on_throttle]
         """Called with each throttle time in seconds. They must not reference this object (see `_create_producer`)."""
-        self.stopping: Callable[[], bool] = _never
+        self.should_stop: Callable[[], bool] = _never
         """Polled during a throttled flush. True cancels the wait."""
         # Do not close idle connections: a throttled response may take longer than the idle limit.
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
-        self._silence_s = (int(config.get("connections.max.idle.ms", 0)) or IDLE_MS) / 1000
-        self._timeout_s = patience_s(transaction_timeout_ms)
-        self._late_s = _request_timeout_s(config, transaction_timeout_ms) / 2
+        self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or IDLE_MS) / 1000
+        self._timeout_s = get_call_timeout_s(transaction_timeout_ms)
+        self._retry_risk_s = _get_request_timeout_s(config, transaction_timeout_ms) / 2
         """If a transaction takes longer, librdkafka may have resent one of its requests."""
-        self._renew()
+        self._create_producer()
         self._deadline: float | None = None
-        self._is_begun = False
+        self._is_open = False
         """Whether the cluster may know of the transaction."""
-        self._begun_at = self._ended_at = time.monotonic()
+        self._started_at = self._ended_at = time.monotonic()
         self._offsets_sent_at: float | None = None
         """When `begin_with_offsets` sent this transaction's offsets."""
-        self._kept: list[tuple[str, int, bytes, bytes | None, bytes]] = []
+        self._buffer: list[tuple[str, int, bytes, bytes | None, bytes]] = []
         """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
-        self._handed_over = 0
-        self.place: Callable[[], tuple[list[TopicPartition], Any]] | None = None
+        self._sent_count = 0
+        self.get_offsets_and_group: Callable[[], tuple[list[TopicPartition], Any]] | None = None
         """Set by the worker. Returns the current input offsets and the consumer group metadata."""
-        self._written_to: set[int] = set()
-        self._largest = 0, "", 0
+        self._written_partitions: set[int] = set()
+        self._largest_record = 0, "", 0
         """(size, topic, partition) of the largest record of the transaction."""
-        self.left_in: set[int] = set()
+        self.last_written_partitions: set[int] = set()
         """The partitions that the previous transaction wrote to. Some writes may be visible even after an abort."""
-        self.records = 0
-        self.bytes = 0
+        self.record_count = 0
+        self.size_bytes = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the transaction should be committed before more is decided."""
-        return self.records >= _MAX_RECORDS or self.room_bytes <= 0
+        return self.record_count >= _MAX_RECORDS or self.available_bytes <= 0
 
     @property
-    def room_bytes(self) -> int:
-        return self.pace.limit_bytes - self.bytes
+    def available_bytes(self) -> int:
+        return self.pacer.limit_bytes - self.size_bytes
 
     @property
-    def is_short(self) -> bool:
+    def can_send_offsets_early(self) -> bool:
         """Whether the transaction is still fully buffered, has room, and is not throttled."""
-        return not self._is_begun and not self._is_long and not self.is_full and self.pace.rate is None
+        return not self._is_open and not self._is_extended and not self.is_full and self.pacer.quota_rate is None
 
-    def hurry(self, within_s: float | None) -> None:
+    def set_deadline(self, timeout_s: float | None) -> None:
         """Limit the total time of all further requests. None removes the limit."""
-        self._deadline = None if within_s is None else time.monotonic() + within_s
+        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
-    def _patience_s(self) -> float:
+    def _get_timeout_s(self) -> float:
         if self._deadline is None:
             return self._timeout_s
         return max(0.1, min(self._timeout_s, self._deadline - time.monotonic()))
@@ -204,17 +206,17 @@ class Transactions:
 
         Raises ClusterError on a timeout.
         """
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            with self._bounded("take over the transactional id"):
-                self._get_connected()
-                self._producer.init_transactions(self._patience_s())
+            with self._guard("take over the transactional id"):
+                self._warm_up_connection()
+                self._producer.init_transactions(self._get_timeout_s())
         except KafkaException as error:
-            raise self._leave("take over the transactional id", error.args[0]) from None
+            raise self._to_fatal_error("take over the transactional id", error.args[0]) from None
         self._ended_at = time.monotonic()
-        self._note_late(began)
+        self._flag_if_slow(started_at)
 
-    def _get_connected(self) -> None:
+    def _warm_up_connection(self) -> None:
         """Send two metadata requests, so that librdkafka has a persistent broker connection.
 
         Otherwise it looks up the coordinator just after closing its bootstrap connection, and half of all startups wait
@@ -223,115 +225,121 @@ class Transactions:
         if self._topic is not None:
             with suppress(KafkaException):  # init_transactions reports the error
                 for _ in range(2):
-                    self._producer.list_topics(self._topic, min(_CONNECT_S, self._patience_s()))
+                    self._producer.list_topics(self._topic, min(_CONNECT_TIMEOUT_S, self._get_timeout_s()))
 
-    def _renew(self) -> None:
-        self._connections = ConnectionWatch()
-        longer = {"transaction.timeout.ms": self._longest_ms} if self._is_long else {}
+    def _create_producer(self) -> None:
+        self._connection_watch = ConnectionWatch()
+        overrides = {"transaction.timeout.ms": self._extended_timeout_ms} if self._is_extended else {}
         # Avoid a reference cycle with the producer, or the garbage collector would destroy it in an arbitrary thread.
-        throttled = partial(_throttled, self.throttle_listeners)
-        self._producer = self._open({**self._config, **longer, "logger": self._connections, "throttle_cb": throttled})
+        on_throttle = partial(_notify_throttle, self.throttle_listeners)
+        self._producer = self._open_producer(
+            {**self._config, **overrides, "logger": self._connection_watch, "throttle_cb": on_throttle}
+        )
 
-    def _take_over(self, why: str) -> None:
+    def _replace_producer(self, reason: str) -> None:
         """Switch to a new producer, which fences the old one's delayed requests."""
-        log.info("a new producer takes over the transactional id", why=why)
+        log.info("a new producer takes over the transactional id", why=reason)
         old = [self._producer]
-        self._renew()
+        self._create_producer()
         # A producer's destructor joins its threads, so drop the last reference in the background.
         threading.Thread(target=old.clear, name="old producer", daemon=True).start()
         self.start()
 
-    def _take_over_if_needed(self) -> None:
+    def _replace_producer_if_needed(self) -> None:
         self._poll()
-        silent_s = time.monotonic() - self._ended_at
-        if self._connections.lost is not None:
-            self._take_over(self._connections.lost)
-        elif silent_s > self._silence_s:
-            self._take_over(f"no transaction for {silent_s:.0f} s")
+        idle_s = time.monotonic() - self._ended_at
+        if self._connection_watch.replace_reason is not None:
+            self._replace_producer(self._connection_watch.replace_reason)
+        elif idle_s > self._max_idle_s:
+            self._replace_producer(f"no transaction for {idle_s:.0f} s")
 
     def _poll(self) -> None:
         """Serve the producer's callbacks. Raises AccessError if it has failed because of a missing ACL."""
         try:
             self._producer.poll(0)
         except KafkaException as error:
-            if error.args[0].code() in _NEEDS:
-                raise self._leave("use the transactional id", error.args[0]) from None
+            if error.args[0].code() in _ACL_BY_ERROR:
+                raise self._to_fatal_error("use the transactional id", error.args[0]) from None
             raise
 
-    def _note_late(self, began: float) -> None:
-        took_s = time.monotonic() - began
-        if took_s > self._late_s and not self._is_long:
-            self._connections.lost = self._connections.lost or f"a request may have been sent twice in {took_s:.1f} s"
+    def _flag_if_slow(self, started_at: float) -> None:
+        elapsed_s = time.monotonic() - started_at
+        if elapsed_s > self._retry_risk_s and not self._is_extended:
+            self._connection_watch.replace_reason = (
+                self._connection_watch.replace_reason or f"a request may have been sent twice in {elapsed_s:.1f} s"
+            )
 
-    def _make_long(self) -> None:
+    def _abort_and_extend(self) -> None:
         """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout.
 
         The normal timeout is short because a dead process's open transaction blocks all readers.
         """
-        self._lengthen(self.abort)
-        raise TransactionAbortedError(f"more than {_LONG_RECORDS:,} records: it is given more time")
+        self._extend_timeout(self.abort)
+        raise TransactionAbortedError(f"more than {_EXTEND_AT_RECORDS:,} records: it is given more time")
 
-    def _lengthen(self, take_over: Callable[[], None]) -> None:
+    def _extend_timeout(self, replace_producer: Callable[[], None]) -> None:
         """Switch to a producer with the extended timeout, reducing it until the cluster accepts it."""
-        self._is_long = True
+        self._is_extended = True
         while True:
             try:
-                return take_over()
+                return replace_producer()
             except UsageError as error:
-                if isinstance(error, AccessError) or self._longest_ms <= self._usual_ms:
+                if isinstance(error, AccessError) or self._extended_timeout_ms <= self._normal_timeout_ms:
                     raise
-                log.warning("the cluster allows no transaction of this length", timeout_ms=self._longest_ms)
-                self._longest_ms = max(self._usual_ms, self._longest_ms // 4)
-                take_over = partial(self._take_over, "with a shorter timeout")
+                log.warning("the cluster allows no transaction of this length", timeout_ms=self._extended_timeout_ms)
+                self._extended_timeout_ms = max(self._normal_timeout_ms, self._extended_timeout_ms // 4)
+                replace_producer = partial(self._replace_producer, "with a shorter timeout")
 
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
         """Write a record into the transaction. Raises TransactionAbortedError, or the errors of `commit`."""
         size = len(key) + len(value or b"") + len(snapshot)
-        self.records += 1
-        self.bytes += size
-        if size > self._largest[0]:
-            self._largest = size, topic, partition
-        if self.records > _LONG_RECORDS and not self._is_long:
-            self._make_long()
-        if self._is_begun:
-            self._hand_over(topic, partition, key, value, snapshot)
+        self.record_count += 1
+        self.size_bytes += size
+        if size > self._largest_record[0]:
+            self._largest_record = size, topic, partition
+        if self.record_count > _EXTEND_AT_RECORDS and not self._is_extended:
+            self._abort_and_extend()
+        if self._is_open:
+            self._send(topic, partition, key, value, snapshot)
         else:
-            self._kept.append((topic, partition, key, value, snapshot))
-            if len(self._kept) > _KEPT_MAX_RECORDS or self.bytes > _KEPT_MAX_BYTES:
+            self._buffer.append((topic, partition, key, value, snapshot))
+            if len(self._buffer) > _BUFFER_MAX_RECORDS or self.size_bytes > _BUFFER_MAX_BYTES:
                 self._begin()
-                offsets, group = ([], None) if self.place is None else self.place()
+                offsets, group_metadata = (
+                    ([], None) if self.get_offsets_and_group is None else self.get_offsets_and_group()
+                )
                 if offsets:
-                    self._send_offsets(offsets, group)
-                self._hand_over_kept()
+                    self._send_offsets(offsets, group_metadata)
+                self._send_buffered()
 
     def _begin(self) -> None:
-        if not self._is_long and self.pace.is_too_much(self.bytes):
-            self._is_for_quota = True
-            self._lengthen(partial(self._take_over, "a transaction needs more time under the quota"))
-        self._take_over_if_needed()
-        self._begun_at = time.monotonic()
-        self._is_begun = True
+        if not self._is_extended and self.pacer.is_slow_under_quota(self.size_bytes):
+            self._is_extended_for_quota = True
+            self._extend_timeout(partial(self._replace_producer, "a transaction needs more time under the quota"))
+        self._replace_producer_if_needed()
+        self._started_at = time.monotonic()
+        self._is_open = True
         try:
             self._producer.begin_transaction()
         except KafkaException as error:
-            self._failed("begin a transaction", error)
+            self._handle_failure("begin a transaction", error)
 
-    def _hand_over_kept(self) -> None:
-        kept, self._kept = self._kept, []
-        for record in kept:
-            self._hand_over(*record)
+    def _send_buffered(self) -> None:
+        buffered, self._buffer = self._buffer, []
+        for record in buffered:
+            self._send(*record)
 
-    def _hand_over(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
+    def _send(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
         try:
             self._enqueue(topic, partition, key, value, snapshot)
         except KafkaException as error:
             if error.args[0].code() == KafkaError.MSG_SIZE_TOO_LARGE:
                 size = len(key) + len(value or b"") + len(snapshot)
                 raise RecordTooLargeError(size, topic, partition) from None
-            self._failed("produce", error)
-        self._written_to.add(partition)
-        self._handed_over += 1
-        if self._handed_over % _POLL_EVERY == 0:
+            self._handle_failure("produce", error)
+        self._written_partitions.add(partition)
+        self._sent_count += 1
+        if self._sent_count % _POLL_EVERY == 0:
             self._poll()
 
     def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
@@ -345,21 +353,21 @@ class Transactions:
                 return
             except BufferError:
                 # The broker is slower than this process. Wait, so that the queue stays limited.
-                deadline = deadline or time.monotonic() + self._patience_s()
+                deadline = deadline or time.monotonic() + self._get_timeout_s()
                 if time.monotonic() > deadline:
-                    self._give_up("produce", f"{topic}[{partition}]: the cluster accepts no records any more")
+                    self._abort_and_raise("produce", f"{topic}[{partition}]: the cluster accepts no records any more")
                 self._producer.poll(0.1)
 
-    def begin_with(self, offsets: list[TopicPartition], group: Any) -> None:
+    def begin_with_offsets(self, offsets: list[TopicPartition], group_metadata: Any) -> None:
         """Send the offsets (step 1) ahead of the commit. Raises the errors of `commit`.
 
         `offsets` must cover every partition that the transaction will write to.
         """
         self._begin()
-        self._offsets_sent_at = self._send_offsets(offsets, group)
-        self._hand_over_kept()
+        self._offsets_sent_at = self._send_offsets(offsets, group_metadata)
+        self._send_buffered()
 
-    def commit(self, offsets: list[TopicPartition], group: Any, *, may_lag: bool = False) -> None:
+    def commit(self, offsets: list[TopicPartition], group_metadata: Any, *, offsets_may_lag: bool = False) -> None:
         """Commit with the input offsets. With `offsets_may_lag`, any sent by `begin_with_offsets` are enough.
 
         What the caller must do on an error:
@@ -368,133 +376,142 @@ class Transactions:
         - RecordTooLargeError: call `abort` first.
         - FencedError, ClusterError: exit the process.
         """
-        if not self._is_begun:
+        if not self._is_open:
             self._begin()
         sent_at = self._offsets_sent_at
-        if sent_at is None or not may_lag:
-            sent_at = self._send_offsets(offsets, group)
-        self._hand_over_kept()
-        if self._is_for_quota:
-            self._deliver()
-        if time.monotonic() - sent_at > _CHECK_AGAIN_S:
-            self._send_offsets(offsets, group)
+        if sent_at is None or not offsets_may_lag:
+            sent_at = self._send_offsets(offsets, group_metadata)
+        self._send_buffered()
+        if self._is_extended_for_quota:
+            self._flush_while_progressing()
+        if time.monotonic() - sent_at > _RESEND_OFFSETS_AFTER_S:
+            self._send_offsets(offsets, group_metadata)
         try:
-            with self._bounded("commit"):
-                self._producer.commit_transaction(self._patience_s())
+            with self._guard("commit"):
+                self._producer.commit_transaction(self._get_timeout_s())
         except KafkaException as error:
-            self._failed("commit", error)
-        self._note_late(self._begun_at)
-        if self._is_long and (self._is_for_quota or self.records > _LONG_RECORDS):
-            self._is_long = self._is_for_quota = False
+            self._handle_failure("commit", error)
+        self._flag_if_slow(self._started_at)
+        if self._is_extended and (self._is_extended_for_quota or self.record_count > _EXTEND_AT_RECORDS):
+            self._is_extended = self._is_extended_for_quota = False
             # Force a new producer with the normal timeout.
-            self._connections.lost = "the long transaction is over"
-        self._ended()
+            self._connection_watch.replace_reason = "the long transaction is over"
+        self._reset_transaction()
 
-    def _deliver(self) -> None:
-        left, since_s = self.records, time.monotonic()
-        while left and self._deadline is None and not self.stopping() and time.monotonic() - since_s < _NO_PROGRESS_S:
+    def _flush_while_progressing(self) -> None:
+        pending, progressed_at_s = self.record_count, time.monotonic()
+        while (
+            pending
+            and self._deadline is None
+            and not self.should_stop()
+            and time.monotonic() - progressed_at_s < _NO_PROGRESS_S
+        ):
             try:
-                with self._bounded("write records"):
-                    now_left = self._producer.flush(1.0)
+                with self._guard("write records"):
+                    still_pending = self._producer.flush(1.0)
             except KafkaException as error:
-                self._failed("write records", error)
-            if now_left < left:
-                left, since_s = now_left, time.monotonic()
+                self._handle_failure("write records", error)
+            if still_pending < pending:
+                pending, progressed_at_s = still_pending, time.monotonic()
 
-    def _send_offsets(self, offsets: list[TopicPartition], group: Any) -> float:
+    def _send_offsets(self, offsets: list[TopicPartition], group_metadata: Any) -> float:
         """Send the offsets, and return the monotonic time at which the request started."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            with self._bounded("send offsets"):
-                self._producer.send_offsets_to_transaction(offsets, group, self._patience_s())
+            with self._guard("send offsets"):
+                self._producer.send_offsets_to_transaction(offsets, group_metadata, self._get_timeout_s())
         except KafkaException as error:
-            self._failed("send offsets", error)
-        return began
+            self._handle_failure("send offsets", error)
+        return started_at
 
-    def _ended(self) -> None:
-        if self._is_begun:
+    def _reset_transaction(self) -> None:
+        if self._is_open:
             with suppress(KafkaException):  # the next request fails too
                 self._producer.poll(0)  # for the last throttle times
             self._ended_at = time.monotonic()
-            self.pace.ended(self.bytes, self._ended_at - self._begun_at, self._ended_at)
-        self._is_begun, self._largest = False, (0, "", 0)
-        self.left_in, self._written_to = self._written_to, set()
+            self.pacer.on_transaction_end(self.size_bytes, self._ended_at - self._started_at, self._ended_at)
+        self._is_open, self._largest_record = False, (0, "", 0)
+        self.last_written_partitions, self._written_partitions = self._written_partitions, set()
         self._offsets_sent_at = None
-        self._kept = []
-        self.records = self.bytes = self._handed_over = 0
+        self._buffer = []
+        self.record_count = self.size_bytes = self._sent_count = 0
 
-    def _bounded(self, step: str) -> AbstractContextManager[None]:
-        return self._overseer.watching(step, self._patience_s() + _OVERDUE_S)
+    def _guard(self, step: str) -> AbstractContextManager[None]:
+        return self._hang_guard.limit(step, self._get_timeout_s() + _HANG_MARGIN_S)
 
-    def _failed(self, step: str, raised: KafkaException) -> NoReturn:
+    def _handle_failure(self, step: str, exception: KafkaException) -> NoReturn:
         """Abort after any error, because only the log shows whether the transaction was committed."""
         # Drop the traceback, which references the worker: confluent-kafka 2.16 leaks the exception if the abort is
         # fatal.
-        error: KafkaError = raised.with_traceback(None).args[0]
+        error: KafkaError = exception.with_traceback(None).args[0]
         if error.code() in _FENCED_CODES:
-            self._ended()  # another process may have the id, so abort nothing
-            raise self._leave(step, error)
+            self._reset_transaction()  # another process may have the id, so abort nothing
+            raise self._to_fatal_error(step, error)
         # If no record exceeds batch.size, the topic's size limit was just lowered, and a retry may succeed.
-        if error.code() in _TOO_LARGE and self._largest[0] > int(self._config.get("batch.size", 0)):
-            raise RecordTooLargeError(*self._largest)
-        is_final = error.code() in _NEEDS or compression_advice(error)
-        self._give_up(step, error.str(), error.name(), self._leave(step, error) if is_final else None)
+        if error.code() in _TOO_LARGE_CODES and self._largest_record[0] > int(self._config.get("batch.size", 0)):
+            raise RecordTooLargeError(*self._largest_record)
+        is_fatal = error.code() in _ACL_BY_ERROR or compression_advice(error)
+        self._abort_and_raise(step, error.str(), error.name(), self._to_fatal_error(step, error) if is_fatal else None)
 
-    def _give_up(self, step: str, why: str, error: str = "", then: EpochfenceError | None = None) -> NoReturn:
-        log.warning("transaction failed", step=step, error=error, why=why)
+    def _abort_and_raise(
+        self, step: str, reason: str, error_name: str = "", fatal_error: EpochfenceError | None = None
+    ) -> NoReturn:
+        log.warning("transaction failed", step=step, error=error_name, why=reason)
         self.abort()
-        if self.pace.rate is not None and then is None:
-            why = f"{why}; a quota of the cluster throttles this producer"
-            if not self._is_long:
-                self._is_for_quota = True
-                self._lengthen(partial(self._take_over, "the next transaction gets more time under the quota"))
-        raise then or TransactionAbortedError(f"{step}: {why}")
+        if self.pacer.quota_rate is not None and fatal_error is None:
+            reason = f"{reason}; a quota of the cluster throttles this producer"
+            if not self._is_extended:
+                self._is_extended_for_quota = True
+                self._extend_timeout(
+                    partial(self._replace_producer, "the next transaction gets more time under the quota")
+                )
+        raise fatal_error or TransactionAbortedError(f"{step}: {reason}")
 
     def abort(self) -> None:
         """Drop the buffered records. If a transaction is open, abort it and replace the producer.
 
         Raises FencedError or ClusterError if that fails.
         """
-        begun = self._is_begun
-        self._ended()
-        if not begun:
+        was_open = self._is_open
+        self._reset_transaction()
+        if not was_open:
             return
         self._poll()
-        if self._connections.lost is None:
+        if self._connection_watch.replace_reason is None:
             # Faster than leaving it to the new producer, which waits half a second if a transaction is open.
-            error = self._abort(_ABORT_S)
+            error = self._try_abort(_ABORT_TIMEOUT_S)
             if error is not None and error.code() in _FENCED_CODES:
-                raise self._leave("abort", error)
-        self._take_over("a transaction was aborted")
+                raise self._to_fatal_error("abort", error)
+        self._replace_producer("a transaction was aborted")
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Abort the open transaction at shutdown. If that fails, the next producer with this id aborts it."""
-        begun = self._is_begun
-        self._ended()
-        if begun:
-            self._abort(self._patience_s())
+        was_open = self._is_open
+        self._reset_transaction()
+        if was_open:
+            self._try_abort(self._get_timeout_s())
 
-    def _abort(self, within_s: float) -> KafkaError | None:
+    def _try_abort(self, timeout_s: float) -> KafkaError | None:
         try:
-            with self._bounded("abort"):
-                self._producer.abort_transaction(min(within_s, self._patience_s()))
+            with self._guard("abort"):
+                self._producer.abort_transaction(min(timeout_s, self._get_timeout_s()))
         except KafkaException as error:
             reason: KafkaError = error.args[0]
             log.info("the producer could not abort: the next producer does", why=reason.str())
             return reason
         return None
 
-    def _leave(self, step: str, error: KafkaError) -> EpochfenceError:
+    def _to_fatal_error(self, step: str, error: KafkaError) -> EpochfenceError:
         if error.code() in _FENCED_CODES:
             return FencedError(f"could not {step}: fenced ({error.name()})")
-        if error.code() in _NEEDS:
-            return missing_right(step, _NEEDS[error.code()].format(self._config["transactional.id"]))
+        if error.code() in _ACL_BY_ERROR:
+            return missing_right(step, _ACL_BY_ERROR[error.code()].format(self._config["transactional.id"]))
         if error.code() == KafkaError.INVALID_TRANSACTION_TIMEOUT:
             return UsageError(
                 f"could not {step}, because the cluster does not allow it: {error.str()}. Lower transaction_timeout_ms"
             )
-        if advice := compression_advice(error):
-            return UsageError(f"could not {step}: {error.str()}. {advice}")
+        if hint := compression_advice(error):
+            return UsageError(f"could not {step}: {error.str()}. {hint}")
         return ClusterError(
             f"could not {step}, and the result is not known: {error.str()}. A new start continues, and no event "
             "is lost or decided twice. If this happens again, run `epochfence doctor`"
@@ -505,13 +522,13 @@ def _never() -> bool:
     return False
 
 
-def _throttled(listeners: list[Callable[[float], None]], event: ThrottleEvent) -> None:
+def _notify_throttle(listeners: list[Callable[[float], None]], event: ThrottleEvent) -> None:
     if event.throttle_time > 0:
         for listener in listeners:
             listener(event.throttle_time)
 
 
-def _request_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> float:
+def _get_request_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> float:
     """Return how long librdkafka waits for a response before it retries."""
     return float(config.get("socket.timeout.ms", transaction_timeout_ms)) / 1000
 
@@ -519,19 +536,19 @@ def _request_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> f
 class ProducerSink:
     """Writes the records of a task into the producer's transaction."""
 
-    def __init__(self, transactions: Transactions, facts: TopicFacts) -> None:
+    def __init__(self, transactions: Transactions, topic_metadata: TopicFacts) -> None:
         self._transactions = transactions
-        self._decisions = facts.decisions_topic
-        self._table = facts.table_topic
+        self._decisions_topic = topic_metadata.decisions_topic
+        self._table_topic = topic_metadata.table_topic
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        self._transactions.produce(self._decisions, partition, key, value)
+        self._transactions.produce(self._decisions_topic, partition, key, value)
 
     def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
-        self._transactions.produce(self._decisions, partition, key, value, snapshot)
+        self._transactions.produce(self._decisions_topic, partition, key, value, snapshot)
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        self._transactions.produce(self._table, partition, key, value)
+        self._transactions.produce(self._table_topic, partition, key, value)
 
 
 AbortedError = TransactionAbortedError  # its name in the releases up to 0.3.0

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.process.preflight import rights_missing_for_work
-from epochfence.engine.process.supervisor import Duty
+from epochfence.engine.process.preflight import find_missing_processor_acls
+from epochfence.engine.process.supervisor import WorkerStatus
 from epochfence.engine.process.worker import Worker
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.kafka.acls_by_role import in_words
@@ -26,76 +26,76 @@ from epochfence.settings import Settings
 
 log = Log()
 
-LOOK_EVERY_S = 2.0
-_TRY_AGAIN_S = 2.0
+ACL_POLL_INTERVAL_S = 2.0
+_RETRY_DELAY_S = 2.0
 
 
-def work(
+def run_worker(
     settings: Settings,
     bootstrap: str,
     slot: str,
     announce: Callable[[str], None],
-    stopping: Callable[[], bool],
+    should_stop: Callable[[], bool],
     metrics: Metrics,
     *,
-    has_worked: bool,
-    tell: Callable[[Duty], None] | None = None,
+    is_restart: bool,
+    report_status: Callable[[WorkerStatus], None] | None = None,
 ) -> None:
     """Run a Worker until stopped. `is_restart` means that the supervisor has started this slot before.
 
     Raises AccessError if an ACL is missing on the first start, and the other errors of `Worker.run`.
     """
     health = metrics.health
-    asked = health.turning(stopping)
-    with _RightsWatch(settings, bootstrap, health) as watch:
-        while not asked():
+    heartbeat_should_stop = health.with_heartbeat(should_stop)
+    with _AclWatch(settings, bootstrap, health) as watch:
+        while not heartbeat_should_stop():
             try:
-                leaving = lambda: stopping() or bool(watch.missing)  # noqa: E731
-                Worker(settings, bootstrap, slot, announce, leaving, metrics, tell).run()
+                should_leave = lambda: should_stop() or bool(watch.missing)  # noqa: E731
+                Worker(settings, bootstrap, slot, announce, should_leave, metrics, report_status).run()
             except Stopped:
                 # Stopped during startup.
                 pass
             except AccessError as error:
-                if not has_worked and not health.has_decided:
+                if not is_restart and not health.was_ever_ready:
                     raise
-                health.lacks(str(error))
+                health.set_missing_acls(str(error))
             except ClusterError:
                 if not watch.missing:  # otherwise the missing ACL is the cause
                     raise
-            if asked():
+            if heartbeat_should_stop():
                 return
             # A worker has reference cycles, so only a collection frees its tables and closes its clients.
             gc.collect()
-            log.warning("waiting for a right", slot=slot, why=health.lacking)
-            try_again_s = time.monotonic() + _TRY_AGAIN_S
-            while (watch.missing or time.monotonic() < try_again_s) and not asked():
+            log.warning("waiting for a right", slot=slot, why=health.missing_acls)
+            retry_at_s = time.monotonic() + _RETRY_DELAY_S
+            while (watch.missing or time.monotonic() < retry_at_s) and not heartbeat_should_stop():
                 time.sleep(0.1)
 
 
-class _RightsWatch:
+class _AclWatch:
     """A context manager that polls the ACLs in a thread and reports missing ones at /ready."""
 
-    def __init__(self, settings: Settings, bootstrap: str, health: Health) -> None:
+    def __init__(self, settings: Settings, bootstrap: str, health: WorkerHealth) -> None:
         self.missing = ""
         """A description of the missing ACLs, or ""."""
         self._settings, self._health = settings, health
         self._admin = lasting_admin(admin_config(settings, bootstrap))
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
 
-    def __enter__(self) -> "_RightsWatch":
-        threading.Thread(target=self._look_on, name="rights", daemon=True).start()
+    def __enter__(self) -> "_AclWatch":
+        threading.Thread(target=self._run, name="rights", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop_event.set()
 
-    def _look_on(self) -> None:
-        while not self._over.wait(LOOK_EVERY_S):
+    def _run(self) -> None:
+        while not self._stop_event.wait(ACL_POLL_INTERVAL_S):
             try:
-                missing = in_words("processor", rights_missing_for_work(self._admin, self._settings))
+                missing = in_words("processor", find_missing_processor_acls(self._admin, self._settings))
             except Exception as error:  # noqa: BLE001 - without this thread a worker would wait for ever for an ACL
                 log.warning("the rights could not be checked", why=str(error), kind=type(error).__name__)
                 continue
             if missing != self.missing:
-                self._health.lacks(missing)
+                self._health.set_missing_acls(missing)
                 self.missing = missing

@@ -17,36 +17,36 @@ from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.extra_partitions import stray_records
 from epochfence.stories.rejections import EXTRA_PARTITION, RejectionKind
 
-_LOOK_EVERY_S = 5.0
+_POLL_INTERVAL_S = 5.0
 
 
-class StrayWatch(threading.Thread):
+class ExtraPartitionWatch(threading.Thread):
     """Polls in its own thread, so that a slow broker does not delay decisions."""
 
-    def __init__(self, admin: AdminClient, facts: TopicFacts, metrics: Metrics) -> None:
+    def __init__(self, admin: AdminClient, topic_metadata: TopicFacts, metrics: Metrics) -> None:
         super().__init__(name="stray records", daemon=True)
         self._admin = admin
-        self._facts = facts
+        self._topic_metadata = topic_metadata
         self._metrics = metrics
-        self._rejections = RejectionLog(facts.partition_count)
-        self._reported_to: dict[tuple[str, int], int] = {}
-        self._over = threading.Event()
+        self._rejections = RejectionLog(topic_metadata.partition_count)
+        self._reported_offsets: dict[tuple[str, int], int] = {}
+        self._stop_event = threading.Event()
 
     def run(self) -> None:
-        while not self._over.wait(_LOOK_EVERY_S):
+        while not self._stop_event.wait(_POLL_INTERVAL_S):
             with suppress(EpochfenceError, KafkaException):  # the worker logs an outage
-                self._look()
+                self._check()
 
     def stop(self) -> None:
-        self._over.set()
+        self._stop_event.set()
 
-    def _look(self) -> None:
-        strays = stray_records(self._admin, self._facts) if self._metrics.has_partition(0) else []
+    def _check(self) -> None:
+        strays = stray_records(self._admin, self._topic_metadata) if self._metrics.has_partition(0) else []
         self._metrics.stray_offsets = sum(stray.offsets for stray in strays)
-        new = Counter[RejectionKind]()
+        new_counts = Counter[RejectionKind]()
         for topic, partition, (earliest, end) in strays:
-            start = max(earliest, self._reported_to.get((topic, partition), 0))
+            start = max(earliest, self._reported_offsets.get((topic, partition), 0))
             if start < end:
-                new[RejectionKind(EXTRA_PARTITION, topic, "")] += end - start
-            self._reported_to[topic, partition] = end
-        self._rejections.add(new)
+                new_counts[RejectionKind(EXTRA_PARTITION, topic, "")] += end - start
+            self._reported_offsets[topic, partition] = end
+        self._rejections.add(new_counts)

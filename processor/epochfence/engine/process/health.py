@@ -12,146 +12,148 @@ from collections.abc import Callable, Iterable
 from time import monotonic as now_s
 from typing import NamedTuple
 
-from epochfence.engine.kafka.transaction_size import THROTTLED_FOR_S
+from epochfence.engine.kafka.transaction_size import THROTTLE_EXPIRY_S
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
 log = Log()
 
-_LONGEST_COMMIT_S = 120
+_STUCK_MARGIN_S = 120
 """The slowest commit takes three transaction timeouts plus this margin."""
-HOPELESS_S = 60.0
-_IN_A_ROW_S = 30.0
+MAX_ABORT_STREAK_S = 60.0
+_ABORT_EXPIRY_S = 30.0
 """An abort stops counting after this long, even if no commit follows."""
 
 
 class HealthStatus(NamedTuple):
     """A probe's outcome and JSON response body."""
 
-    good: bool
+    ok: bool
     body: dict[str, object]
 
 
-class Health:
+class WorkerHealth:
     def __init__(self, slot: str, settings: Settings) -> None:
         self._slot = slot
-        self._stuck_after_s = _LONGEST_COMMIT_S + 3 * settings.transaction_timeout_ms / 1000
+        self._stuck_after_s = _STUCK_MARGIN_S + 3 * settings.transaction_timeout_ms / 1000
         self._lock = threading.Lock()
-        self._turned_at = now_s()
+        self._heartbeat_at_s = now_s()
         self._waiting_for: str | None = "it joins the group"
         self._partitions: list[int] = []
         self._restored: set[int] = set()
         self._halted: dict[int, str] = {}
-        self.lacking = ""
+        self.missing_acls = ""
         """A description of the missing ACLs, or ""."""
-        self.has_decided = False
-        self._aborts: tuple[float, float, str] | None = None
+        self.was_ever_ready = False
+        self._abort_streak: tuple[float, float, str] | None = None
         """(first time, last time, last reason) of the aborts since the last commit. Times are monotonic."""
         self._throttled_at_s: dict[str, float] = {}
         """When a broker last throttled the `producer` or the `consumer`."""
 
-    def turning(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
+    def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
         """Wrap `should_stop` to record a heartbeat. Both the main loop and restores call it frequently."""
 
-        def asked() -> bool:
-            self._turned_at = now_s()  # a single float needs no lock
-            return stopping()
+        def wrapper() -> bool:
+            self._heartbeat_at_s = now_s()  # a single float needs no lock
+            return should_stop()
 
-        return asked
+        return wrapper
 
-    def assigned(self, numbers: list[int]) -> None:
+    def on_assigned(self, partitions: list[int]) -> None:
         with self._lock:
-            self._partitions, self._restored, self._halted = list(numbers), set(), {}
+            self._partitions, self._restored, self._halted = list(partitions), set(), {}
             self._waiting_for = "partitions are restored"
 
-    def doubts(self, numbers: Iterable[int]) -> None:
+    def on_unverified(self, partitions: Iterable[int]) -> None:
         """Mark partitions as not restored until they are checked against the log after an abort."""
         with self._lock:
-            self._restored -= set(numbers)
+            self._restored -= set(partitions)
 
-    def restored(self, number: int) -> None:
+    def on_restored(self, partition: int) -> None:
         with self._lock:
-            self._restored.add(number)
+            self._restored.add(partition)
 
-    def decides(self) -> None:
+    def on_ready(self) -> None:
         with self._lock:
-            self._waiting_for, self.lacking, self.has_decided = None, "", True
+            self._waiting_for, self.missing_acls, self.was_ever_ready = None, "", True
 
-    def lacks(self, right: str) -> None:
+    def set_missing_acls(self, description: str) -> None:
         with self._lock:
-            self.lacking = right
+            self.missing_acls = description
 
-    def gone(self) -> None:
+    def on_unassigned(self) -> None:
         with self._lock:
             self._partitions, self._restored, self._halted = [], set(), {}
             self._waiting_for = "the group assigns partitions to it"
 
-    def halted(self, number: int, why: str) -> None:
+    def on_halted(self, partition: int, reason: str) -> None:
         with self._lock:
-            self._halted[number] = why
+            self._halted[partition] = reason
 
-    def aborted(self, why: str) -> None:
-        before = self._recent_aborts()
-        self._aborts = now_s() if before is None else before[0], now_s(), why
+    def on_abort(self, reason: str) -> None:
+        streak = self._get_abort_streak()
+        self._abort_streak = now_s() if streak is None else streak[0], now_s(), reason
 
-    def throttled(self, client: str, seconds: float) -> None:
+    def on_throttle(self, client: str, seconds: float) -> None:
         """Record a broker throttle, and warn if the client was not already throttled."""
         if client not in self.throttled_clients:
             advice = f"decisions come later. Ask for a higher {client}_byte_rate"
             log.warning(f"a quota of the cluster throttles the {client}: {advice}", throttle_ms=round(seconds * 1000))
         self._throttled_at_s = {**self._throttled_at_s, client: now_s()}
 
-    def committed(self) -> None:
-        self._aborts = None
+    def on_commit(self) -> None:
+        self._abort_streak = None
 
-    def _recent_aborts(self) -> tuple[float, float, str] | None:
-        aborts = self._aborts
-        return None if aborts is None or now_s() - aborts[1] > _IN_A_ROW_S else aborts
+    def _get_abort_streak(self) -> tuple[float, float, str] | None:
+        streak = self._abort_streak
+        return None if streak is None or now_s() - streak[1] > _ABORT_EXPIRY_S else streak
 
     @property
-    def since_turn_s(self) -> float:
-        return now_s() - self._turned_at
+    def heartbeat_age_s(self) -> float:
+        return now_s() - self._heartbeat_at_s
 
     @property
     def throttled_clients(self) -> list[str]:
-        return sorted(client for client, at_s in self._throttled_at_s.items() if now_s() - at_s < THROTTLED_FOR_S)
+        return sorted(client for client, at_s in self._throttled_at_s.items() if now_s() - at_s < THROTTLE_EXPIRY_S)
 
     @property
-    def halted_partitions(self) -> dict[int, bool]:
+    def halted_by_partition(self) -> dict[int, bool]:
         with self._lock:
-            return {number: number in self._halted for number in sorted(self._partitions)}
+            return {partition: partition in self._halted for partition in sorted(self._partitions)}
 
-    def amiss(self) -> str | None:
+    def find_liveness_problem(self) -> str | None:
         """Return why the worker is not live, or None. The HangGuard polls this and exits the process on a problem."""
-        aborts = self._recent_aborts()
-        if self.since_turn_s > self._stuck_after_s:
+        streak = self._get_abort_streak()
+        if self.heartbeat_age_s > self._stuck_after_s:
             return f"its loop has stopped for {self._stuck_after_s:.0f} s"
-        if aborts is not None and aborts[1] - aborts[0] > HOPELESS_S:
-            return f"its transactions have been aborted for {HOPELESS_S:.0f} s ({aborts[2]})"
+        if streak is not None and streak[1] - streak[0] > MAX_ABORT_STREAK_S:
+            return f"its transactions have been aborted for {MAX_ABORT_STREAK_S:.0f} s ({streak[2]})"
         return None
 
     def live(self) -> HealthStatus:
-        why, turned_s = self.amiss(), round(self.since_turn_s, 1)
-        body: dict[str, object] = {"live": why is None, "slot": self._slot, "seconds_since_turn": turned_s}
-        if why is not None:
-            body["why"] = why
-        return HealthStatus(why is None, body)
+        reason, age_s = self.find_liveness_problem(), round(self.heartbeat_age_s, 1)
+        body: dict[str, object] = {"live": reason is None, "slot": self._slot, "seconds_since_turn": age_s}
+        if reason is not None:
+            body["why"] = reason
+        return HealthStatus(reason is None, body)
 
     def ready(self) -> HealthStatus:
         with self._lock:
-            why = [reason for reason in (self.lacking, self._waiting_for) if reason]
-            left = sorted(set(self._partitions) - self._restored)
-            why += [f"partition {number} is not restored yet" for number in left]
-            why += [f"partition {number} is halted: {reason}" for number, reason in sorted(self._halted.items())]
-            aborts = self._recent_aborts()
-            if aborts is not None and not self._halted:  # a halt also aborts, and is reported above
-                why.append(f"the last transaction was aborted: {aborts[2]}")
-            body: dict[str, object] = {"ready": not why, "slot": self._slot, "partitions": sorted(self._partitions)}
+            reasons = [reason for reason in (self.missing_acls, self._waiting_for) if reason]
+            unrestored = sorted(set(self._partitions) - self._restored)
+            reasons += [f"partition {partition} is not restored yet" for partition in unrestored]
+            reasons += [
+                f"partition {partition} is halted: {reason}" for partition, reason in sorted(self._halted.items())
+            ]
+            streak = self._get_abort_streak()
+            if streak is not None and not self._halted:  # a halt also aborts, and is reported above
+                reasons.append(f"the last transaction was aborted: {streak[2]}")
+            body: dict[str, object] = {"ready": not reasons, "slot": self._slot, "partitions": sorted(self._partitions)}
         if throttled := self.throttled_clients:
             body["throttled"] = throttled
         live = self.live()
-        if not live.good:
-            why.append(str(live.body["why"]))
-        if why:
-            body |= {"ready": False, "why": why}
-        return HealthStatus(not why, body)
+        if not live.ok:
+            reasons.append(str(live.body["why"]))
+        if reasons:
+            body |= {"ready": False, "why": reasons}
+        return HealthStatus(not reasons, body)

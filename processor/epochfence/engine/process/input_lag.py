@@ -7,10 +7,10 @@ record timestamps, so it keeps growing even if the worker fetches nothing.
 from collections import deque
 from typing import NamedTuple
 
-_MAX_ENDS = 1_000
+_MAX_SAMPLES = 1_000
 
 
-class _End(NamedTuple):
+class _EndSample(NamedTuple):
     offset: int
     seen_s: float
 
@@ -19,16 +19,16 @@ class InputLag:
     """The sampled end offsets that the worker has not reached. `decided_to` is the first undecided offset."""
 
     def __init__(self) -> None:
-        self._ends: deque[_End] = deque()
+        self._samples: deque[_EndSample] = deque()
 
-    def note_end(self, offset: int, decided_to: int, now_s: float) -> None:
+    def add_sample(self, offset: int, decided_to: int, now_s: float) -> None:
         """Record the last stable offset. A full buffer drops the sample, which can only understate the lag."""
-        while self._ends and self._ends[0].offset <= decided_to:
-            self._ends.popleft()
-        newest = self._ends[-1].offset if self._ends else decided_to
-        if offset > newest and len(self._ends) < _MAX_ENDS:
-            self._ends.append(_End(offset, now_s))
+        while self._samples and self._samples[0].offset <= decided_to:
+            self._samples.popleft()
+        newest = self._samples[-1].offset if self._samples else decided_to
+        if offset > newest and len(self._samples) < _MAX_SAMPLES:
+            self._samples.append(_EndSample(offset, now_s))
 
-    def age_s(self, decided_to: int, now_s: float) -> float:
+    def get_lag_s(self, decided_to: int, now_s: float) -> float:
         """Return the time since the oldest undecided record was first seen, or 0."""
-        return next((now_s - end.seen_s for end in self._ends if end.offset > decided_to), 0.0)
+        return next((now_s - sample.seen_s for sample in self._samples if sample.offset > decided_to), 0.0)

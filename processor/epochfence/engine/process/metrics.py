@@ -19,8 +19,8 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from epochfence import __version__
-from epochfence.engine.process.call_counts import TOOLS, CallCounts
-from epochfence.engine.process.health import Health
+from epochfence.engine.process.call_counts import MAX_TOOL_LABELS, CallCounts
+from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.input_lag import InputLag
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtEnd
@@ -29,26 +29,26 @@ from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
-PUBLISH_EVERY_S = 0.5
-_COST_FACTOR = 100
+SAMPLE_INTERVAL_S = 0.5
+_SAMPLE_COST_FACTOR = 100
 """The next sample waits at least this multiple of the time that the last one took."""
 _COMMIT_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-_TOOL_CHARACTERS = 100
-LAG_IS_OLD_S = 30.0
+_MAX_TOOL_LABEL_LENGTH = 100
+STABLE_OFFSET_TTL_S = 30.0
 
-Place = tuple[str, int]
+TopicPartitionKey = tuple[str, int]
 
 
-class _Look(NamedTuple):
+class _PartitionSample(NamedTuple):
     calls: int
     open: int
     unsettled: int
     escalated: int
-    may_stand: Mapping[str, int]
+    standing_by_tool: Mapping[str, int]
     oldest_open_since_ms: int | None
     blocked: bool
-    needing_a_person: Mapping[str, int]
-    timeout_waits_since_s: float | None
+    needs_operator_by_tool: Mapping[str, int]
+    timeout_held_since_s: float | None
 
 
 class BlockingProducer(NamedTuple):
@@ -64,29 +64,29 @@ class BlockingProducer(NamedTuple):
 class Metrics(Collector):
     """The metrics of one worker. Lifecycle events are forwarded to `health`. Any thread may call `render`."""
 
-    def __init__(self, health: Health) -> None:
+    def __init__(self, health: WorkerHealth) -> None:
         self.health = health
         self._lock = threading.Lock()
         # Each series that an alert reads begins at 0, because Prometheus sees no increase in a first sample.
-        self._decided = Counter[tuple[str, str]]({(Verdict.FENCE, Reason.COMPENSATION_FAILED): 0})
-        self._rejected = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
+        self._decision_counts = Counter[tuple[str, str]]({(Verdict.FENCE, Reason.COMPENSATION_FAILED): 0})
+        self._rejection_counts = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
         self.stray_offsets = 0
         self.blocking_producers: list[BlockingProducer] = []
         self.expired_timeout_waits = 0
         self._double_compensations = 0
         self._orphaned_effects = 0
-        self._doubts_ended = Counter(dict.fromkeys(DoubtEnd, 0))
-        self._fell_back = 0
-        self._aborted = 0
+        self._doubt_resolutions = Counter(dict.fromkeys(DoubtEnd, 0))
+        self._fallback_count = 0
+        self._abort_count = 0
         self._watchdog_timeouts = 0
         self._throttled_s = {"consumer": 0.0, "producer": 0.0}
-        self._counts_of: dict[int, CallCounts] = {}
-        self._looks: dict[int, _Look] = {}
-        self._decided_to: dict[Place, int] = {}
-        self._stable: dict[Place, tuple[int, float]] = {}
-        self._lags: dict[Place, InputLag] = {}
-        self._restore: dict[int, float] = {}
-        self._next_look_at = 0.0
+        self._call_counts: dict[int, CallCounts] = {}
+        self._samples: dict[int, _PartitionSample] = {}
+        self._decided_offsets: dict[TopicPartitionKey, int] = {}
+        self._stable_offsets: dict[TopicPartitionKey, tuple[int, float]] = {}
+        self._lags: dict[TopicPartitionKey, InputLag] = {}
+        self._restore_progress: dict[int, float] = {}
+        self._next_sample_at_s = 0.0
         self._registry = CollectorRegistry()
         self._registry.register(self)
         self._commit_seconds = Histogram(
@@ -99,181 +99,185 @@ class Metrics(Collector):
 
     # ---- called by the worker ----------------------------------------------------------------------------------------
 
-    def restoring(self, number: int, done: float) -> None:
+    def set_restore_progress(self, partition: int, progress: float) -> None:
         """Set the fraction (0 to 1) of the current topic that the partition's restore has read."""
         with self._lock:
-            self._restore[number] = done
+            self._restore_progress[partition] = progress
 
-    def assigned(self, numbers: list[int]) -> None:
+    def on_assigned(self, partitions: list[int]) -> None:
         """Drop the partition gauges until the new assignment is restored."""
-        self.health.assigned(numbers)
+        self.health.on_assigned(partitions)
         with self._lock:
-            self._looks, self._decided_to = {}, {}
-            self._restore = dict.fromkeys(numbers, 0.0)
+            self._samples, self._decided_offsets = {}, {}
+            self._restore_progress = dict.fromkeys(partitions, 0.0)
 
-    def restored(self, number: int) -> None:
-        self.restoring(number, 1.0)
-        self.health.restored(number)
+    def on_restored(self, partition: int) -> None:
+        self.set_restore_progress(partition, 1.0)
+        self.health.on_restored(partition)
 
-    def arrived(self, tasks: Iterable[PartitionTask], kept: Container[int] = ()) -> None:
+    def set_tasks(self, tasks: Iterable[PartitionTask], reused: Container[int] = ()) -> None:
         """Count the calls of a new assignment's tasks. The `reused` partitions keep their counts."""
         counts = {
-            task.number: self._counts_of[task.number] if task.number in kept else CallCounts(task.records)
+            task.partition_id: self._call_counts[task.partition_id]
+            if task.partition_id in reused
+            else CallCounts(task.unfinished_records)
             for task in tasks
         }
         with self._lock:
-            self._counts_of = counts
-            self._restore |= dict.fromkeys(counts, 1.0)
-        self._next_look_at = 0.0
+            self._call_counts = counts
+            self._restore_progress |= dict.fromkeys(counts, 1.0)
+        self._next_sample_at_s = 0.0
 
-    def restored_again(self, task: PartitionTask) -> None:
+    def replace_task(self, task: PartitionTask) -> None:
         """Recount the calls of a partition that was restored after an abort or a rebalance."""
-        self._counts_of[task.number] = CallCounts(task.records)
+        self._call_counts[task.partition_id] = CallCounts(task.unfinished_records)
 
-    def has_partition(self, number: int) -> bool:
+    def has_partition(self, partition: int) -> bool:
         with self._lock:
-            return number in self._restore
+            return partition in self._restore_progress
 
-    def gone(self) -> None:
-        self.assigned([])
-        self.health.gone()
+    def on_unassigned(self) -> None:
+        self.on_assigned([])
+        self.health.on_unassigned()
 
-    def committed(self, number: int, committed: CommitResult) -> None:
+    def on_commit(self, partition: int, result: CommitResult) -> None:
         with self._lock:
-            self._fell_back += committed.fell_back
-            self._doubts_ended.update(committed.doubts_ended)
-            for kind, count in committed.rejected.items():
-                self._rejected[kind.reason] += count
-            for (verdict, reason, orphaned_effect), count in committed.decided.items():
-                self._decided[verdict, reason] += count
+            self._fallback_count += result.fallback_count
+            self._doubt_resolutions.update(result.doubt_resolutions)
+            for kind, count in result.rejection_counts.items():
+                self._rejection_counts[kind.reason] += count
+            for (verdict, reason, orphaned_effect), count in result.decision_counts.items():
+                self._decision_counts[verdict, reason] += count
                 self._orphaned_effects += count if orphaned_effect else 0
-            self._double_compensations += committed.repeated_undos
-        self.health.committed()
-        counts = self._counts_of.get(number)
+            self._double_compensations += result.repeated_undos
+        self.health.on_commit()
+        counts = self._call_counts.get(partition)
         if counts is not None:
-            counts.committed(committed.ended, committed.escalated)
+            counts.on_commit(result.table_changes, result.escalated)
 
-    def commit_took(self, seconds: float) -> None:
+    def observe_commit_duration(self, seconds: float) -> None:
         self._commit_seconds.observe(seconds)
 
-    def aborted(self, why: str) -> None:
-        self.health.aborted(why)
+    def on_abort(self, reason: str) -> None:
+        self.health.on_abort(reason)
         with self._lock:
-            self._aborted += 1
+            self._abort_count += 1
 
-    def throttled(self, client: str, seconds: float) -> None:
+    def on_throttle(self, client: str, seconds: float) -> None:
         """Record a broker throttle. `client` is "producer" or "consumer"."""
         if seconds > 0:
-            self.health.throttled(client, seconds)
+            self.health.on_throttle(client, seconds)
             with self._lock:
                 self._throttled_s[client] += seconds
 
-    def watchdog_asked(self, count: int) -> None:
+    def add_watchdog_timeouts(self, count: int) -> None:
         with self._lock:
             self._watchdog_timeouts += count
 
-    def is_look_due(self) -> bool:
-        return time.monotonic() >= self._next_look_at
+    def is_sample_due(self) -> bool:
+        return time.monotonic() >= self._next_sample_at_s
 
-    def look(self, tasks: Mapping[int, PartitionTask], decided_to: dict[Place, int]) -> None:
+    def sample_gauges(self, tasks: Mapping[int, PartitionTask], decided_offsets: dict[TopicPartitionKey, int]) -> None:
         """Sample the gauges. `decided_offsets` has each input's first undecided offset."""
-        began = time.monotonic()
-        looks = {
-            number: _Look(
-                tasks[number].calls,
+        started_at = time.monotonic()
+        samples = {
+            partition: _PartitionSample(
+                tasks[partition].call_count,
                 counts.open,
                 counts.unsettled,
                 counts.escalated,
-                _labels(counts.may_stand()),
-                counts.oldest_open_since_ms(),
-                tasks[number].blocked_by is not None,
-                _labels(counts.needing_a_person()),
-                tasks[number].timeout_gate.waiting_since_s,
+                _to_tool_labels(counts.count_standing_by_tool()),
+                counts.find_oldest_open_ms(),
+                tasks[partition].blocked_by is not None,
+                _to_tool_labels(counts.count_needing_operator_by_tool()),
+                tasks[partition].timeout_gate.waiting_since_s,
             )
-            for number, counts in self._counts_of.items()
-            if number in tasks
+            for partition, counts in self._call_counts.items()
+            if partition in tasks
         }
         with self._lock:
-            self._looks, self._decided_to = looks, decided_to
-        ended = time.monotonic()
-        self._next_look_at = ended + max(PUBLISH_EVERY_S, _COST_FACTOR * (ended - began))
+            self._samples, self._decided_offsets = samples, decided_offsets
+        finished_at = time.monotonic()
+        self._next_sample_at_s = finished_at + max(SAMPLE_INTERVAL_S, _SAMPLE_COST_FACTOR * (finished_at - started_at))
 
     # ---- called by the offset polling thread -------------------------------------------------------------------------
 
     @property
-    def inputs(self) -> list[Place]:
+    def inputs(self) -> list[TopicPartitionKey]:
         """The inputs whose last stable offsets should be polled."""
         with self._lock:
-            return list(self._decided_to)
+            return list(self._decided_offsets)
 
-    def stable(self, offsets: Mapping[Place, int]) -> None:
+    def set_stable_offsets(self, offsets: Mapping[TopicPartitionKey, int]) -> None:
         now_s = time.monotonic()
         with self._lock:
-            self._stable = {place: (offset, now_s) for place, offset in offsets.items()}
-            self._lags = {place: self._lags.get(place) or InputLag() for place in offsets}
-            for place, offset in offsets.items():
-                self._lags[place].note_end(offset, self._decided_to.get(place, 0), now_s)
+            self._stable_offsets = {key: (offset, now_s) for key, offset in offsets.items()}
+            self._lags = {key: self._lags.get(key) or InputLag() for key in offsets}
+            for key, offset in offsets.items():
+                self._lags[key].add_sample(offset, self._decided_offsets.get(key, 0), now_s)
 
     # ---- called by the HTTP server -----------------------------------------------------------------------------------
 
-    def exposition(self, accept: str) -> tuple[bytes, str]:
+    def render(self, accept: str) -> tuple[bytes, str]:
         """Return the response body and content type for a scrape with this Accept header."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry), content_type
 
     def collect(self) -> Iterator[Metric]:
         with self._lock:
-            yield from self._may_stand()
+            yield from self._collect_standing_calls()
         build = InfoMetricFamily("epochfence_build", "This program.")
         build.add_metric([], {"version": __version__, "rules_version": str(RULES_VERSION)})
         yield build
         with self._lock:
-            yield from self._counters()
-            yield from self._partition_gauges()
-            yield from self._lag()
-            yield from self._open_transactions()
-        yield GaugeMetricFamily("epochfence_ready", "1 if /ready answers 200, otherwise 0.", self.health.ready().good)
-        halted = self.health.halted_partitions
+            yield from self._collect_counters()
+            yield from self._collect_partition_gauges()
+            yield from self._collect_lag()
+            yield from self._collect_open_transactions()
+        yield GaugeMetricFamily("epochfence_ready", "1 if /ready answers 200, otherwise 0.", self.health.ready().ok)
+        halted = self.health.halted_by_partition
         text = "Partitions that this worker no longer decides."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))
-        is_halted = _gauge("partition_halted", "1 if the worker no longer decides the partition.")
-        for number, so in halted.items():
-            is_halted.add_metric([str(number)], int(so))
-        yield is_halted
+        halted_gauge = _make_partition_gauge("partition_halted", "1 if the worker no longer decides the partition.")
+        for partition, is_halted in halted.items():
+            halted_gauge.add_metric([str(partition)], int(is_halted))
+        yield halted_gauge
         text = "Offsets in partitions beyond the pinned count, which no processor reads."
         yield GaugeMetricFamily("epochfence_extra_partition_records", text, self.stray_offsets)
         yield GaugeMetricFamily(
-            "epochfence_loop_age_seconds", "Time since the last round of the worker's loop.", self.health.since_turn_s
+            "epochfence_loop_age_seconds",
+            "Time since the last round of the worker's loop.",
+            self.health.heartbeat_age_s,
         )
 
-    def _may_stand(self) -> Iterator[Metric]:
+    def _collect_standing_calls(self) -> Iterator[Metric]:
         name, text = "epochfence_standing_calls", "Calls with an effect that may still stand."
         standing = GaugeMetricFamily(name, text, labels=("partition", "tool"))
         name, text = "epochfence_calls_needing_a_person", "Calls that need a person."
-        waiting = GaugeMetricFamily(name, text, labels=("partition", "tool"))
-        for number, look in sorted(self._looks.items()):
-            for tool, count in look.may_stand.items():
-                standing.add_metric([str(number), tool], count)
-            for tool, count in look.needing_a_person.items():
-                waiting.add_metric([str(number), tool], count)
-        yield from (standing, waiting)
+        needs_operator = GaugeMetricFamily(name, text, labels=("partition", "tool"))
+        for partition, sample in sorted(self._samples.items()):
+            for tool, count in sample.standing_by_tool.items():
+                standing.add_metric([str(partition), tool], count)
+            for tool, count in sample.needs_operator_by_tool.items():
+                needs_operator.add_metric([str(partition), tool], count)
+        yield from (standing, needs_operator)
 
-    def _counters(self) -> Iterator[Metric]:
+    def _collect_counters(self) -> Iterator[Metric]:
         decided = CounterMetricFamily(
             "epochfence_decisions", "Committed decisions since this process began.", labels=("verdict", "reason")
         )
-        for labels, count in sorted(self._decided.items()):
+        for labels, count in sorted(self._decision_counts.items()):
             decided.add_metric(labels, count)
         yield decided
         text = "Committed rejections that mean a misconfigured sender."
         rejected = CounterMetricFamily("epochfence_rejected_inputs", text, labels=("reason",))
-        for reason, count in self._rejected.items():
+        for reason, count in self._rejection_counts.items():
             rejected.add_metric([reason], count)
         yield rejected
         text = "Calls in doubt whose effect stays: finished or kept by a fence, or kept by a person."
         doubts = CounterMetricFamily("epochfence_doubts_ended", text, labels=("how",))
-        for how, count in self._doubts_ended.items():
-            doubts.add_metric([how.value], count)
+        for resolution, count in self._doubt_resolutions.items():
+            doubts.add_metric([resolution.value], count)
         yield doubts
         text = "Time for which a quota of the cluster has held up the worker's clients."
         throttled = CounterMetricFamily("epochfence_throttled_seconds", text, labels=("client",))
@@ -283,50 +287,62 @@ class Metrics(Collector):
         for name, text, count in (
             ("double_compensations", "Compensations that ran twice for one key.", self._double_compensations),
             ("orphaned_effects", "Committed decisions that name an orphaned effect.", self._orphaned_effects),
-            ("fallback_events", "Committed decisions that the fold has made, and not the fused path.", self._fell_back),
-            ("aborted_transactions", "Transactions that were aborted and decided again.", self._aborted),
+            (
+                "fallback_events",
+                "Committed decisions that the fold has made, and not the fused path.",
+                self._fallback_count,
+            ),
+            ("aborted_transactions", "Transactions that were aborted and decided again.", self._abort_count),
             ("watchdog_timeouts", "Timeouts that the watchdog has sent.", self._watchdog_timeouts),
             ("expired_timeout_waits", "Timeouts that have waited for max_timeout_wait_ms.", self.expired_timeout_waits),
         ):
             yield CounterMetricFamily(f"epochfence_{name}", text, count)
 
-    def _partition_gauges(self) -> Iterator[Metric]:
-        calls = _gauge("calls", "Calls in the epoch table.")
-        open_ = _gauge("open_calls", "Calls that wait for an answer in their live epoch.")
-        unsettled = _gauge("unsettled_calls", "Calls with an orphaned effect that is not undone yet.")
-        escalated = _gauge("escalated_calls", "Calls that wait for a person.")
-        age = _gauge("oldest_open_epoch_age_seconds", "Age of the oldest open epoch by broker time; 0 without one.")
-        blocked = _gauge("blocked_partitions", "1 if the next record waits for the source of its schema.")
-        restore = _gauge("restore_progress_ratio", "The part of the current topic that a start has read, from 0 to 1.")
+    def _collect_partition_gauges(self) -> Iterator[Metric]:
+        calls = _make_partition_gauge("calls", "Calls in the epoch table.")
+        open_ = _make_partition_gauge("open_calls", "Calls that wait for an answer in their live epoch.")
+        unsettled = _make_partition_gauge("unsettled_calls", "Calls with an orphaned effect that is not undone yet.")
+        escalated = _make_partition_gauge("escalated_calls", "Calls that wait for a person.")
+        age = _make_partition_gauge(
+            "oldest_open_epoch_age_seconds", "Age of the oldest open epoch by broker time; 0 without one."
+        )
+        blocked = _make_partition_gauge(
+            "blocked_partitions", "1 if the next record waits for the source of its schema."
+        )
+        restore = _make_partition_gauge(
+            "restore_progress_ratio", "The part of the current topic that a start has read, from 0 to 1."
+        )
         now_ms = wall_clock_ms()
-        for number, look in sorted(self._looks.items()):
-            label = [str(number)]
-            calls.add_metric(label, look.calls)
-            open_.add_metric(label, look.open)
-            unsettled.add_metric(label, look.unsettled)
-            escalated.add_metric(label, look.escalated)
-            since_ms = look.oldest_open_since_ms
+        for partition, sample in sorted(self._samples.items()):
+            label = [str(partition)]
+            calls.add_metric(label, sample.calls)
+            open_.add_metric(label, sample.open)
+            unsettled.add_metric(label, sample.unsettled)
+            escalated.add_metric(label, sample.escalated)
+            since_ms = sample.oldest_open_since_ms
             age.add_metric(label, 0 if since_ms is None else max(0, now_ms - since_ms) / 1000)
-            blocked.add_metric(label, int(look.blocked))
-        for number, done in sorted(self._restore.items()):
-            restore.add_metric([str(number)], done)
+            blocked.add_metric(label, int(sample.blocked))
+        for partition, progress in sorted(self._restore_progress.items()):
+            restore.add_metric([str(partition)], progress)
         yield from (calls, open_, unsettled, escalated, age, blocked, restore)
 
-    def _open_transactions(self) -> Iterator[Metric]:
+    def _collect_open_transactions(self) -> Iterator[Metric]:
         now_s = time.monotonic()
         blocking = GaugeMetricFamily(
             "epochfence_open_transaction_seconds",
             "How long a sender's open transaction has hidden the records of an input.",
             labels=("topic", "partition", "producer_id", "transactional_id"),
         )
-        for topic, number, producer_id, transactional_id, since_s in self.blocking_producers:
-            blocking.add_metric([topic, str(number), producer_id, transactional_id], now_s - since_s)
-        waits = _gauge("timeout_wait_seconds", "How long the oldest Timeout has waited for hidden answers, or 0.")
-        for number, look in sorted(self._looks.items()):
-            waits.add_metric([str(number)], now_s - (look.timeout_waits_since_s or now_s))
+        for topic, partition, producer_id, transactional_id, since_s in self.blocking_producers:
+            blocking.add_metric([topic, str(partition), producer_id, transactional_id], now_s - since_s)
+        waits = _make_partition_gauge(
+            "timeout_wait_seconds", "How long the oldest Timeout has waited for hidden answers, or 0."
+        )
+        for partition, sample in sorted(self._samples.items()):
+            waits.add_metric([str(partition)], now_s - (sample.timeout_held_since_s or now_s))
         yield from (blocking, waits)
 
-    def _lag(self) -> Iterator[Metric]:
+    def _collect_lag(self) -> Iterator[Metric]:
         lag = GaugeMetricFamily(
             "epochfence_input_lag_records",
             "Offsets from the last decided record to the last stable offset. Absent if the cluster does not answer.",
@@ -338,21 +354,21 @@ class Metrics(Collector):
             labels=("topic", "partition"),
         )
         now_s = time.monotonic()
-        for (topic, number), decided_to in sorted(self._decided_to.items()):
-            offset, asked_at_s = self._stable.get((topic, number), (0, float("-inf")))
-            if now_s - asked_at_s <= LAG_IS_OLD_S:
-                lag.add_metric([topic, str(number)], max(0, offset - decided_to))
-                age.add_metric([topic, str(number)], self._lags[topic, number].age_s(decided_to, now_s))
+        for (topic, partition), decided_to in sorted(self._decided_offsets.items()):
+            offset, fetched_at_s = self._stable_offsets.get((topic, partition), (0, float("-inf")))
+            if now_s - fetched_at_s <= STABLE_OFFSET_TTL_S:
+                lag.add_metric([topic, str(partition)], max(0, offset - decided_to))
+                age.add_metric([topic, str(partition)], self._lags[topic, partition].get_lag_s(decided_to, now_s))
         yield from (lag, age)
 
 
-def _gauge(name: str, text: str) -> GaugeMetricFamily:
+def _make_partition_gauge(name: str, text: str) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"epochfence_{name}", text, labels=("partition",))
 
 
-def _labels(tools: Counter[str]) -> dict[str, int]:
+def _to_tool_labels(counts_by_tool: Counter[str]) -> dict[str, int]:
     """Limit the number and length of tool labels, because senders choose the names."""
     labels = Counter[str]()
-    for number, (tool, count) in enumerate(tools.most_common()):
-        labels[printable(tool)[:_TOOL_CHARACTERS] if number < TOOLS else "(others)"] += count
+    for rank, (tool, count) in enumerate(counts_by_tool.most_common()):
+        labels[printable(tool)[:_MAX_TOOL_LABEL_LENGTH] if rank < MAX_TOOL_LABELS else "(others)"] += count
     return labels

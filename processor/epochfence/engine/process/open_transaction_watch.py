@@ -17,9 +17,9 @@ from epochfence.text.printable import printable
 
 log = Log()
 
-_LOOK_EVERY_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _REPORT_AFTER_S = 3.0
-_LOG_EVERY_S = 60.0
+_LOG_INTERVAL_S = 60.0
 
 
 class OpenTransactionWatch(threading.Thread):
@@ -27,47 +27,47 @@ class OpenTransactionWatch(threading.Thread):
 
     def __init__(self, settings: Settings, bootstrap: str, metrics: Metrics) -> None:
         super().__init__(name="open transactions", daemon=True)
-        self.hidden: list[HiddenInput] = []
+        self.hidden_inputs: list[HiddenInput] = []
         self._settings = settings
-        self._servers = bootstrap
+        self._bootstrap = bootstrap
         self._metrics = metrics
         self._producers: dict[HiddenInput, BlockingProducer | None] = {}
         self._logged: set[tuple[str, int, str]] = set()
-        self._forget_at_s = 0.0
-        self._over = threading.Event()
+        self._cache_expires_at_s = 0.0
+        self._stop_event = threading.Event()
 
     def run(self) -> None:
-        while not self._over.wait(_LOOK_EVERY_S):
-            self._look(time.monotonic())
+        while not self._stop_event.wait(_POLL_INTERVAL_S):
+            self._check(time.monotonic())
         self._metrics.blocking_producers = []
 
     def stop(self) -> None:
-        self._over.set()
+        self._stop_event.set()
 
-    def _look(self, now_s: float) -> None:
-        lasting = [hidden for hidden in self.hidden if now_s - hidden.since_s >= _REPORT_AFTER_S]
-        if lasting and now_s >= self._forget_at_s:
+    def _check(self, now_s: float) -> None:
+        blocked = [hidden for hidden in self.hidden_inputs if now_s - hidden.since_s >= _REPORT_AFTER_S]
+        if blocked and now_s >= self._cache_expires_at_s:
             self._producers, self._logged = {}, set()
-            self._forget_at_s = now_s + _LOG_EVERY_S
-        if new := [hidden for hidden in lasting if hidden not in self._producers]:
-            self._ask_about(new)
-        self._metrics.blocking_producers = [found for hidden in lasting if (found := self._producers[hidden])]
+            self._cache_expires_at_s = now_s + _LOG_INTERVAL_S
+        if unidentified := [hidden for hidden in blocked if hidden not in self._producers]:
+            self._identify_producers(unidentified)
+        self._metrics.blocking_producers = [producer for hidden in blocked if (producer := self._producers[hidden])]
 
-    def _ask_about(self, inputs: list[HiddenInput]) -> None:
+    def _identify_producers(self, inputs: list[HiddenInput]) -> None:
         try:
-            with TransactionWitness(self._settings, self._servers) as witness:
-                oldest = witness.oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
+            with TransactionWitness(self._settings, self._bootstrap) as inspector:
+                oldest = inspector.oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
         except (CannotAskError, EpochfenceError) as error:
             for hidden in inputs:
                 self._report(hidden, "", "", unnamed_because=str(error))
             return
         for hidden in inputs:
             self._producers[hidden] = None  # its transaction may have just ended
-            if found := oldest.get((hidden.topic, hidden.partition)):
-                producer_id, transactional_id = found
+            if producer := oldest.get((hidden.topic, hidden.partition)):
+                producer_id, transactional_id = producer
                 self._report(hidden, str(producer_id), printable(transactional_id))
 
-    def _report(self, hidden: HiddenInput, producer_id: str, transactional_id: str, **more: str) -> None:
+    def _report(self, hidden: HiddenInput, producer_id: str, transactional_id: str, **log_fields: str) -> None:
         topic, partition, offset, since_s = hidden
         self._producers[hidden] = BlockingProducer(topic, partition, producer_id, transactional_id, since_s)
         if (topic, partition, producer_id) in self._logged:
@@ -81,5 +81,5 @@ class OpenTransactionWatch(threading.Thread):
             producer_id=producer_id,
             transactional_id=transactional_id,
             seconds=round(time.monotonic() - since_s),
-            **more,
+            **log_fields,
         )

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.mirrored_events import sign_of_a_copy
+from epochfence.engine.mirrored_events import find_copy_evidence
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
@@ -26,35 +26,37 @@ from epochfence.wire.codec import event_decoders
 log = Log()
 
 
-def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
+def run_preflight(settings: Settings, bootstrap: str) -> None:
     """Validate the cluster, write missing schemas if the ACLs allow it, and pin the partition count.
 
     Raises UsageError for an unusable topic, LogError for a copied log, and ClusterError if no broker responds. Other
     deviations from the expected configuration are logged.
     """
-    prefix, needs = settings.topic_prefix, TopicNeeds.of(settings)
-    admin, reader = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
-    refuse_without("processor", rights_missing_for_work(admin, settings, starting=True))
+    prefix, requirements = settings.topic_prefix, TopicNeeds.of(settings)
+    admin, consumer_config = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
+    refuse_without("processor", find_missing_processor_acls(admin, settings, starting=True))
     # Ignore this error, because `compare_topics` reports all problems together.
     with suppress(UsageError):
         describe_topics(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
-    compared = compare_topics(admin, reader, prefix, needs=needs)
-    differences = compared.differences
-    decisive = [difference for difference in differences if difference.stops_processor(prefix)]
-    if decisive:
-        raise UsageError("the processor cannot use these topics: " + in_one_line(decisive))
-    schemas = topic_name(prefix, SCHEMAS)
-    others = [difference for difference in differences if not difference.is_schema]
-    if others != differences and may(admin, "WRITE", schemas):
-        write_schemas(sender_config(settings, bootstrap), schemas, missing_schemas(admin, reader, schemas))
-        differences = others
-    facts = topic_facts(admin, reader, prefix, refuse_copy=True)
+    comparison = compare_topics(admin, consumer_config, prefix, needs=requirements)
+    differences = comparison.differences
+    fatal = [difference for difference in differences if difference.stops_processor(prefix)]
+    if fatal:
+        raise UsageError("the processor cannot use these topics: " + in_one_line(fatal))
+    schemas_topic = topic_name(prefix, SCHEMAS)
+    non_schema_differences = [difference for difference in differences if not difference.is_schema]
+    if non_schema_differences != differences and may(admin, "WRITE", schemas_topic):
+        write_schemas(
+            sender_config(settings, bootstrap), schemas_topic, missing_schemas(admin, consumer_config, schemas_topic)
+        )
+        differences = non_schema_differences
+    topic_metadata = topic_facts(admin, consumer_config, prefix, refuse_copy=True)
     if settings.refuse_copied_events:
-        refuse_copied_events(admin, settings, bootstrap, facts)
-    pin_partition_count(admin, sender_config(settings, bootstrap), reader, prefix)
+        reject_copied_events(admin, settings, bootstrap, topic_metadata)
+    pin_partition_count(admin, sender_config(settings, bootstrap), consumer_config, prefix)
     for difference in differences:
-        _warn(difference)
-    for note in compared.notes():
+        _warn_about_difference(difference)
+    for note in comparison.notes():
         log.warning(note)
     if settings.kafka.get(RACK):
         log.warning(f"the processor reads from partition leaders, whatever {RACK} under [kafka] says")
@@ -63,33 +65,33 @@ def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
         log.warning(fault.sentence, broker=fault.broker)
 
 
-def refuse_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, facts: TopicFacts) -> None:
+def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts) -> None:
     """Raise LogError if a log without decisions holds events copied from another. Must run before any worker."""
-    reader = reader_config(settings, bootstrap)
-    histories = [KafkaHistory(number, admin, reader) for number in range(facts.partition_count)]
-    if any(history.bounds(facts.decisions_topic).high_watermark for history in histories):
+    consumer_config = reader_config(settings, bootstrap)
+    histories = [KafkaHistory(partition, admin, consumer_config) for partition in range(topic_metadata.partition_count)]
+    if any(history.bounds(topic_metadata.decisions_topic).high_watermark for history in histories):
         return
     decoders = event_decoders(TopicSchemaLookup(settings, bootstrap, admin))
-    for number, history in enumerate(histories):
-        sign = sign_of_a_copy(history, facts, decoders)
-        if sign is not None:
+    for partition, history in enumerate(histories):
+        evidence = find_copy_evidence(history, topic_metadata, decoders)
+        if evidence is not None:
             raise LogError(
-                f"{facts.input_topics[0]}[{number}]: {sign}, and the log has no decisions. These events look like a "
+                f"{topic_metadata.input_topics[0]}[{partition}]: {evidence}, and the log has no decisions. These events look like a "
                 "copy, such as MirrorMaker makes, and finished calls would run again. Restore a log with `epochfence "
                 "import`. If you wrote these events for a test, set refuse_copied_events = false"
             )
 
 
-def rights_missing_for_work(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
+def find_missing_processor_acls(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
     """Return the required ACLs that are missing. `starting` also checks the group ACL and DESCRIBE_CONFIGS."""
-    kinds = (TOPIC, GROUP) if starting else (TOPIC,)
-    missing = missing_rights(admin, "processor", settings.topic_prefix, kinds)
-    unused = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]
-    spare = [Right(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unused]
-    return [right for right in missing if (starting or right.operation != "DESCRIBE_CONFIGS") and right not in spare]
+    resource_types = (TOPIC, GROUP) if starting else (TOPIC,)
+    missing = missing_rights(admin, "processor", settings.topic_prefix, resource_types)
+    unwritten_topics = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]
+    optional = [Right(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unwritten_topics]
+    return [acl for acl in missing if (starting or acl.operation != "DESCRIBE_CONFIGS") and acl not in optional]
 
 
-def _warn(difference: TopicDifference) -> None:
+def _warn_about_difference(difference: TopicDifference) -> None:
     log.warning(
         "a topic differs from its file in topics/",
         topic=difference.topic,

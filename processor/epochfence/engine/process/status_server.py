@@ -17,8 +17,8 @@ from typing import Any, Protocol
 from confluent_kafka import IsolationLevel, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from epochfence.engine.process.health import Health, HealthStatus
-from epochfence.engine.process.metrics import Metrics, Place
+from epochfence.engine.process.health import HealthStatus, WorkerHealth
+from epochfence.engine.process.metrics import Metrics, TopicPartitionKey
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config
@@ -29,9 +29,9 @@ from epochfence.settings import Settings
 MAX_CONNECTIONS = 16
 MAX_CONNECTION_S = 10.0
 """The longest time for a connection, even with a slow client."""
-_LOOK_EVERY_S = 0.2
+_SERVER_POLL_INTERVAL_S = 0.2
 
-Exposition = Callable[[str], tuple[bytes, str]]
+MetricsRenderer = Callable[[str], tuple[bytes, str]]
 """Maps an Accept header to (body, content type)."""
 
 
@@ -52,14 +52,14 @@ class StatusServer(ThreadingHTTPServer):
     allow_reuse_address = True  # a restart must not wait for old connections
     request_queue_size = MAX_CONNECTIONS
 
-    def __init__(self, host: str, port: int, health: Probes, exposition: Exposition) -> None:
+    def __init__(self, host: str, port: int, health: Probes, render_metrics: MetricsRenderer) -> None:
         self.health = health
-        self.exposition = exposition
+        self.render_metrics = render_metrics
         self._connections: dict[socket.socket, float] = {}
         self._lock = threading.Lock()
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), _Handler)
-        self._thread = threading.Thread(target=self.serve_forever, args=(_LOOK_EVERY_S,), daemon=True)
+        self._thread = threading.Thread(target=self.serve_forever, args=(_SERVER_POLL_INTERVAL_S,), daemon=True)
 
     @property
     def port(self) -> int:
@@ -96,7 +96,7 @@ class StatusServer(ThreadingHTTPServer):
         """Close connections that are too old. The server calls this a few times a second."""
         now_s = time.monotonic()
         with self._lock:
-            overdue = [one for one, since_s in self._connections.items() if now_s - since_s > MAX_CONNECTION_S]
+            overdue = [sock for sock, since_s in self._connections.items() if now_s - since_s > MAX_CONNECTION_S]
         for connection in overdue:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
@@ -115,22 +115,22 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
         if path == "/metrics":
-            body, content_type = self.server.exposition(self.headers.get("Accept", ""))
-            self._answer(HTTPStatus.OK, content_type, body)
+            body, content_type = self.server.render_metrics(self.headers.get("Accept", ""))
+            self._respond(HTTPStatus.OK, content_type, body)
         elif path == "/ready":
-            self._answer_json(self.server.health.ready())
+            self._respond_json(self.server.health.ready())
         elif path == "/live":
-            self._answer_json(self.server.health.live())
+            self._respond_json(self.server.health.live())
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"/metrics /ready /live\n")
+            self._respond(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"/metrics /ready /live\n")
 
     do_HEAD = do_GET  # noqa: N815 - the library's name
 
-    def _answer_json(self, answer: HealthStatus) -> None:
-        status = HTTPStatus.OK if answer.good else HTTPStatus.SERVICE_UNAVAILABLE
-        self._answer(status, "application/json", json.dumps(answer.body).encode() + b"\n")
+    def _respond_json(self, health: HealthStatus) -> None:
+        status = HTTPStatus.OK if health.ok else HTTPStatus.SERVICE_UNAVAILABLE
+        self._respond(status, "application/json", json.dumps(health.body).encode() + b"\n")
 
-    def _answer(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
+    def _respond(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))
@@ -145,73 +145,75 @@ class _Handler(BaseHTTPRequestHandler):
 
 log = Log()
 
-ASK_EVERY_S = 2.0
+OFFSET_POLL_INTERVAL_S = 2.0
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 @contextmanager
-def served(settings: Settings, bootstrap: str, slot: str, worker: int) -> Iterator[Metrics]:
+def serve_worker_status(settings: Settings, bootstrap: str, slot: str, worker_index: int) -> Iterator[Metrics]:
     """Yield a worker's Metrics and serve them at `metrics_address`, with `worker_index` added to the port.
 
     Raises UsageError if an explicitly configured address cannot be bound. If the default address is in use, perhaps by
     another processor, it warns and serves nothing.
     """
-    metrics = Metrics(Health(slot, settings))
-    server = _bind(settings, worker, metrics)
+    metrics = Metrics(WorkerHealth(slot, settings))
+    server = _bind(settings, worker_index, metrics)
     if server is None:
         yield metrics
         return
     log.info("serving", slot=slot, host=server.server_address[0], port=server.port)
-    over = threading.Event()
-    asker = threading.Thread(target=_ask_for_ends, args=(settings, bootstrap, metrics, over), daemon=True)
+    stop_event = threading.Event()
+    poller = threading.Thread(target=_poll_stable_offsets, args=(settings, bootstrap, metrics, stop_event), daemon=True)
     server.start()
-    asker.start()
+    poller.start()
     try:
         yield metrics
     finally:
-        over.set()
+        stop_event.set()
         server.close()
 
 
-def _bind(settings: Settings, worker: int, metrics: Metrics) -> StatusServer | None:
+def _bind(settings: Settings, worker_index: int, metrics: Metrics) -> StatusServer | None:
     if not settings.metrics_address:
         return None
-    host, port = address(settings.metrics_address, worker)
+    host, port = parse_worker_address(settings.metrics_address, worker_index)
     try:
-        return StatusServer(host, port, metrics.health, metrics.exposition)
+        return StatusServer(host, port, metrics.health, metrics.render)
     except OSError as error:
-        why = f"metrics_address: {host}:{port} cannot be bound: {error.strerror or error}"
+        reason = f"metrics_address: {host}:{port} cannot be bound: {error.strerror or error}"
         if "metrics_address" in settings.model_fields_set:
-            raise UsageError(f"{why}. Another process may have it: choose another port, or leave it empty") from None
-        log.warning("no metrics: set metrics_address to an address of this process's own", why=why)
+            raise UsageError(f"{reason}. Another process may have it: choose another port, or leave it empty") from None
+        log.warning("no metrics: set metrics_address to an address of this process's own", why=reason)
         return None
 
 
-def address(setting: str, worker: int) -> tuple[str, int]:
+def parse_worker_address(setting: str, index: int) -> tuple[str, int]:
     """Parse "host:port" and add the worker's index to the port. Port 0 (any free port) stays 0."""
     host, _, port = setting.rpartition(":")
-    number = int(port)
-    if number and number + worker > 65_535:
-        raise UsageError(f"metrics_address: worker {worker} would have port {number + worker}: choose a lower one")
-    return host.strip("[]"), number + worker if number else 0
+    base_port = int(port)
+    if base_port and base_port + index > 65_535:
+        raise UsageError(f"metrics_address: worker {index} would have port {base_port + index}: choose a lower one")
+    return host.strip("[]"), base_port + index if base_port else 0
 
 
-def _ask_for_ends(settings: Settings, bootstrap: str, metrics: Metrics, over: threading.Event) -> None:
+def _poll_stable_offsets(settings: Settings, bootstrap: str, metrics: Metrics, stop_event: threading.Event) -> None:
     """Poll the last stable offsets of the worker's inputs.
 
     The consumer knows only high watermarks, which would count other producers' open transactions as lag.
     """
     admin = lasting_admin(admin_config(settings, bootstrap))
-    while not over.wait(ASK_EVERY_S):
+    while not stop_event.wait(OFFSET_POLL_INTERVAL_S):
         inputs = metrics.inputs
         if not inputs:
             continue
         # During an outage the lag is simply not reported. The worker logs the outage.
         with suppress(EpochfenceError, KafkaException):
-            metrics.stable(stable_offsets(admin, inputs))
+            metrics.set_stable_offsets(fetch_stable_offsets(admin, inputs))
 
 
-def stable_offsets(admin: AdminClient, places: Iterable[Place]) -> dict[Place, int]:
-    asked = {TopicPartition(topic, number): _LATEST for topic, number in places}
-    ends = list_offsets("ask for lag", admin, asked, IsolationLevel.READ_COMMITTED)
-    return {(place.topic, place.partition): offset for place, offset in ends.items()}
+def fetch_stable_offsets(
+    admin: AdminClient, topic_partitions: Iterable[TopicPartitionKey]
+) -> dict[TopicPartitionKey, int]:
+    request = {TopicPartition(topic, partition): _LATEST for topic, partition in topic_partitions}
+    ends = list_offsets("ask for lag", admin, request, IsolationLevel.READ_COMMITTED)
+    return {(item.topic, item.partition): offset for item, offset in ends.items()}

@@ -31,34 +31,34 @@ from epochfence.system.backoff import backoff
 
 log = Log()
 
-_FIRST_WAIT_S = 0.5
-_FENCED_WAIT_S = 5.0
-_MAX_WAIT_S = 60.0
-_CLUSTER_MAX_WAIT_S = 4.0
+_INITIAL_BACKOFF_S = 0.5
+_FENCED_BACKOFF_S = 5.0
+_MAX_BACKOFF_S = 60.0
+_CLUSTER_MAX_BACKOFF_S = 4.0
 """Short, because the cluster may be back at any moment and a starting worker waits for it anyway."""
-_STEADY_S = 60.0
+_BACKOFF_RESET_S = 60.0
 """A worker that runs this long has its failure count reset."""
 _TICK_S = 0.1
 _KILL_AFTER_S = 40.0
-_SAME_REQUEST_S = 1.0
+_SIGNAL_DEBOUNCE_S = 1.0
 """Process managers send several signals for one request to stop. Within this time they count as one."""
 
 
-class Duty(Enum):
+class WorkerStatus(Enum):
     """A worker's report to its parent on whether it has partitions to decide."""
 
-    SOMETHING = b"+"
-    NOTHING = b"0"
+    ACTIVE = b"+"
+    IDLE = b"0"
     """It has no partitions, because there are more workers than partitions."""
     HALTED = b"-"
     """Each of its partitions is halted."""
 
 
-def tell_parent(duty: Duty) -> None:
+def report_to_parent(status: WorkerStatus) -> None:
     """Write the status to standard input, which is a socket to the supervisor."""
     # The parent may have just exited.
     with suppress(OSError):
-        os.write(0, duty.value)
+        os.write(0, status.value)
 
 
 class StopFlag:
@@ -71,19 +71,19 @@ class StopFlag:
     def __init__(self, *, is_child: bool = False) -> None:
         self._set_at: float | None = None
         self._is_child = is_child
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signum, self._on_signal)
         if is_child:
-            threading.Thread(target=self._follow_parent, name="parent", daemon=True).start()
+            threading.Thread(target=self._watch_parent, name="parent", daemon=True).start()
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         now = time.monotonic()
         if self._set_at is None:
             self._set_at = now
-        elif not self._is_child and now - self._set_at > _SAME_REQUEST_S:
-            os._exit(128 + number)
+        elif not self._is_child and now - self._set_at > _SIGNAL_DEBOUNCE_S:
+            os._exit(128 + signum)
 
-    def _follow_parent(self) -> None:
+    def _watch_parent(self) -> None:
         while os.read(0, 1):
             pass
         if self._set_at is None:
@@ -96,97 +96,102 @@ class StopFlag:
         return self._set_at is not None
 
 
-class _Child:
+class _WorkerProcess:
     def __init__(self, slot: str, command: list[str]) -> None:
         self.slot = slot
         self._command = command
         self._failures = 0
-        self._start_at = 0.0
+        self._next_start_at = 0.0
         self._started_at = 0.0
         self.process: subprocess.Popen[bytes] | None = None
-        self._link: socket.socket | None = None
-        self._duty = Duty.SOMETHING
+        self._socket: socket.socket | None = None
+        self._status = WorkerStatus.ACTIVE
 
     @property
-    def duty(self) -> Duty:
+    def status(self) -> WorkerStatus:
         """Read the worker's new reports, and return the last one."""
         # Raised if there is no new report, or the worker has exited.
         with suppress(OSError):
-            said = self._link.recv(4_096) if self._link is not None else b""
-            self._duty = Duty(said[-1:]) if said else self._duty
-        return self._duty
+            data = self._socket.recv(4_096) if self._socket is not None else b""
+            self._status = WorkerStatus(data[-1:]) if data else self._status
+        return self._status
 
-    def tend(self, now: float, final: Container[int] = ()) -> int | None:
+    def poll(self, now: float, fatal_codes: Container[int] = ()) -> int | None:
         """Start the worker if it is due. If it has just exited, return its exit code.
 
         A restart is scheduled unless the code is in `fatal_codes`.
         """
         if self.process is None:
-            if now >= self._start_at:
+            if now >= self._next_start_at:
                 self._start(now)
             return None
         code = self.process.poll()
         if code is None:
             return None
-        self.process, self._duty = None, Duty.SOMETHING
-        if self._link is not None:
-            self._link.close()
-        if code in final:
+        self.process, self._status = None, WorkerStatus.ACTIVE
+        if self._socket is not None:
+            self._socket.close()
+        if code in fatal_codes:
             log.warning("worker ended", slot=self.slot, exit_code=code)
             return code
-        if now - self._started_at > _STEADY_S:
+        if now - self._started_at > _BACKOFF_RESET_S:
             self._failures = 0
-        first = _FENCED_WAIT_S if code == FencedError.exit_code else _FIRST_WAIT_S
-        longest = _CLUSTER_MAX_WAIT_S if code == ClusterError.exit_code else _MAX_WAIT_S
-        log.warning("worker ended", slot=self.slot, exit_code=code, starts_again_in_s=self._wait(now, first, longest))
+        initial_s = _FENCED_BACKOFF_S if code == FencedError.exit_code else _INITIAL_BACKOFF_S
+        max_s = _CLUSTER_MAX_BACKOFF_S if code == ClusterError.exit_code else _MAX_BACKOFF_S
+        log.warning(
+            "worker ended",
+            slot=self.slot,
+            exit_code=code,
+            starts_again_in_s=self._schedule_restart(now, initial_s, max_s),
+        )
         return code
 
     def _start(self, now: float) -> None:
         # With --again a worker waits for a missing ACL. A first start reports it to the operator instead.
         command = [*self._command, *(["--again"] if self._started_at else [])]
         try:
-            self._link, theirs = socket.socketpair()
-            self._link.setblocking(False)
-            with theirs:
-                self.process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)
+            self._socket, child_socket = socket.socketpair()
+            self._socket.setblocking(False)
+            with child_socket:
+                self.process = subprocess.Popen(command, stdin=child_socket.fileno(), start_new_session=True)
         except OSError as error:
             # The machine is temporarily out of memory, processes or file descriptors.
-            wait_s = self._wait(now, _FIRST_WAIT_S, _CLUSTER_MAX_WAIT_S)
-            log.warning("a worker could not be started", slot=self.slot, why=str(error), starts_again_in_s=wait_s)
+            delay_s = self._schedule_restart(now, _INITIAL_BACKOFF_S, _CLUSTER_MAX_BACKOFF_S)
+            log.warning("a worker could not be started", slot=self.slot, why=str(error), starts_again_in_s=delay_s)
             return
-        self._started_at, self._duty = now, Duty.SOMETHING
+        self._started_at, self._status = now, WorkerStatus.ACTIVE
 
-    def _wait(self, now: float, first_s: float, longest_s: float) -> float:
+    def _schedule_restart(self, now: float, initial_s: float, max_s: float) -> float:
         """Schedule the next start with exponential backoff, and return the delay in seconds."""
-        wait_s = backoff(self._failures, first_s, longest_s)
+        delay_s = backoff(self._failures, initial_s, max_s)
         self._failures += 1
-        self._start_at = now + wait_s
-        return wait_s
+        self._next_start_at = now + delay_s
+        return delay_s
 
 
-def supervise(slots: list[str], command: Callable[[str], list[str]], stopping: StopFlag) -> int:
+def supervise(slots: list[str], build_command: Callable[[str], list[str]], should_stop: StopFlag) -> int:
     """Keep a process running for each slot. Return 0 after a signal, or a worker's fatal exit code.
 
     Raises LogError if every partition is halted.
     """
-    children = [_Child(slot, command(slot)) for slot in slots]
-    final = {UsageError.exit_code, LogError.exit_code} | ({FencedError.exit_code} if len(slots) == 1 else set())
+    children = [_WorkerProcess(slot, build_command(slot)) for slot in slots]
+    fatal_codes = {UsageError.exit_code, LogError.exit_code} | ({FencedError.exit_code} if len(slots) == 1 else set())
     try:
-        while not stopping():
+        while not should_stop():
             for child in children:
-                code = child.tend(time.monotonic(), final)
-                if code in final:
+                code = child.poll(time.monotonic(), fatal_codes)
+                if code in fatal_codes:
                     return code
-            duties = {child.duty for child in children}
-            if Duty.HALTED in duties and Duty.SOMETHING not in duties:
+            statuses = {child.status for child in children}
+            if WorkerStatus.HALTED in statuses and WorkerStatus.ACTIVE not in statuses:
                 raise LogError("every partition of this processor is halted. The log lines `partition halted` say why")
             time.sleep(_TICK_S)
         return 0
     finally:
-        _end([child.process for child in children if child.process is not None])
+        _terminate_all([child.process for child in children if child.process is not None])
 
 
-def _end(processes: list[subprocess.Popen[bytes]]) -> None:
+def _terminate_all(processes: list[subprocess.Popen[bytes]]) -> None:
     for process in processes:
         process.send_signal(signal.SIGTERM)
     deadline = time.monotonic() + _KILL_AFTER_S
@@ -198,6 +203,6 @@ def _end(processes: list[subprocess.Popen[bytes]]) -> None:
                 process.kill()
 
 
-def worker_command(arguments: list[str]) -> list[str]:
+def build_worker_command(arguments: list[str]) -> list[str]:
     """Build a worker's command line. The worker exits when its standard input closes, so pass it a pipe or socket."""
     return [sys.executable, "-m", "epochfence", "run", "--child", *arguments]

@@ -10,7 +10,7 @@ from pathlib import Path
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.process.supervisor import worker_command
+from epochfence.engine.process.supervisor import build_worker_command
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.first_connection import open_admin
@@ -24,15 +24,15 @@ from epochfence.settings import Settings
 Progress = Callable[[str], None]
 
 _READY_TIMEOUT_S = 60.0
-_LEAVE_TIMEOUT_S = 15.0
-_POLL_S = 0.02
-_LEFT_WITH: dict[int, type[EpochfenceError]] = {
+_STOP_TIMEOUT_S = 15.0
+_POLL_INTERVAL_S = 0.02
+_ERROR_BY_EXIT_CODE: dict[int, type[EpochfenceError]] = {
     kind.exit_code: kind for kind in (UsageError, ClusterError, LogError, FencedError)
 }
 
 
 @contextmanager
-def topics(settings: Settings, bootstrap: str, *, keep: bool, progress: Progress) -> Iterator[None]:
+def temporary_topics(settings: Settings, bootstrap: str, *, keep: bool, progress: Progress) -> Iterator[None]:
     """Create the topics for `settings.topic_prefix`. On exit, delete them and the processor's group unless `keep`."""
     admin = open_admin(settings, bootstrap)
     # Check the connection outside the `try`: with an unreachable cluster there is nothing to clean up.
@@ -48,20 +48,20 @@ def topics(settings: Settings, bootstrap: str, *, keep: bool, progress: Progress
         yield
     finally:
         if not keep:
-            _delete(admin, settings.topic_prefix, progress)
+            _delete_topics_and_group(admin, settings.topic_prefix, progress)
 
 
-def _delete(admin: AdminClient, prefix: str, progress: Progress) -> None:
+def _delete_topics_and_group(admin: AdminClient, prefix: str, progress: Progress) -> None:
     """Report failures to `progress` instead of raising, which could mask an earlier exception."""
     names = [topic_name(prefix, name) for name in load_topic_specs()]
     try:
-        listed = admin.list_topics(timeout=ANSWER_TIMEOUT_S)
+        metadata = admin.list_topics(timeout=ANSWER_TIMEOUT_S)
         # Delete all names, because the list may lack a topic that was created a moment ago.
-        for name, deleted in admin.delete_topics(names, request_timeout=ANSWER_TIMEOUT_S).items():
-            failure = deleted.exception(timeout=ANSWER_TIMEOUT_S + 1)
-            if failure is not None and name in listed.topics:
+        for name, future in admin.delete_topics(names, request_timeout=ANSWER_TIMEOUT_S).items():
+            failure = future.exception(timeout=ANSWER_TIMEOUT_S + 1)
+            if failure is not None and name in metadata.topics:
                 raise failure
-        wait_for_every_broker(admin, listed.brokers, dict.fromkeys(names))
+        wait_for_every_broker(admin, metadata.brokers, dict.fromkeys(names))
         _delete_group_if_listed(admin, f"{prefix}processor")
     except (KafkaException, TimeoutError) as error:
         # A killed processor stays a member until its session ends. Kafka drops an empty group later.
@@ -69,58 +69,65 @@ def _delete(admin: AdminClient, prefix: str, progress: Progress) -> None:
 
 
 def _delete_group_if_listed(admin: AdminClient, group: str) -> None:
-    listed = admin.list_consumer_groups(request_timeout=ANSWER_TIMEOUT_S).result(timeout=ANSWER_TIMEOUT_S + 1)
-    if any(found.group_id == group for found in listed.valid):
+    groups = admin.list_consumer_groups(request_timeout=ANSWER_TIMEOUT_S).result(timeout=ANSWER_TIMEOUT_S + 1)
+    if any(listing.group_id == group for listing in groups.valid):
         delete_group(admin, group)
 
 
-class Processor:
+class TemporaryProcessor:
     """A context manager that runs one `epochfence run` worker in a subprocess."""
 
     def __init__(self, settings: Settings, bootstrap: str, slot: str, *options: str) -> None:
-        where = ["--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix, "--slot", slot]
+        target_args = ["--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix, "--slot", slot]
         # Start the worker directly, without a supervisor.
-        self._command = worker_command(["--worker", "0", *where, *options])
+        self._command = build_worker_command(["--worker", "0", *target_args, *options])
         self._slot = slot
         self._process: subprocess.Popen[bytes] | None = None
 
-    def __enter__(self) -> "Processor":
-        self._folder = tempfile.TemporaryDirectory(prefix=f"epochfence-{self._slot}-")
-        self._said, self._log = Path(self._folder.name) / "stdout", Path(self._folder.name) / "stderr"
+    def __enter__(self) -> "TemporaryProcessor":
+        self._temp_dir = tempfile.TemporaryDirectory(prefix=f"epochfence-{self._slot}-")
+        self._stdout_path, self._stderr_path = (
+            Path(self._temp_dir.name) / "stdout",
+            Path(self._temp_dir.name) / "stderr",
+        )
         try:
-            with self._said.open("wb") as said, self._log.open("wb") as log:
+            with self._stdout_path.open("wb") as stdout, self._stderr_path.open("wb") as stderr:
                 # A new session shields the worker from Ctrl-C, so `stop` can shut it down cleanly. The stdin pipe makes
                 # it exit if this process is killed.
                 self._process = subprocess.Popen(
-                    self._command, stdin=subprocess.PIPE, stdout=said, stderr=log, start_new_session=True
+                    self._command, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, start_new_session=True
                 )
         except BaseException:  # a signal may come before the with statement begins
             self.stop()
-            self._folder.cleanup()
+            self._temp_dir.cleanup()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-        self._folder.cleanup()
+        self._temp_dir.cleanup()
 
     def wait_ready(self) -> None:
         """Wait for the `ready …` line. Raises the worker's error if it exits, or ClusterError on a timeout."""
         deadline = time.monotonic() + _READY_TIMEOUT_S
-        while b"ready " not in self._said.read_bytes():
-            self.raise_if_gone()
+        while b"ready " not in self._stdout_path.read_bytes():
+            self.raise_if_exited()
             if time.monotonic() > deadline:
-                raise ClusterError(f"the processor was not ready within {_READY_TIMEOUT_S:.0f} s{self._last_words()}")
-            time.sleep(_POLL_S)
+                raise ClusterError(
+                    f"the processor was not ready within {_READY_TIMEOUT_S:.0f} s{self._read_error_suffix()}"
+                )
+            time.sleep(_POLL_INTERVAL_S)
 
-    def raise_if_gone(self) -> None:
+    def raise_if_exited(self) -> None:
         code = None if self._process is None else self._process.poll()
         if code is None:
             return
-        raise _LEFT_WITH.get(code, EpochfenceError)(f"the processor left with exit code {code}{self._last_words()}")
+        raise _ERROR_BY_EXIT_CODE.get(code, EpochfenceError)(
+            f"the processor left with exit code {code}{self._read_error_suffix()}"
+        )
 
-    def _last_words(self) -> str:
-        lines = self._log.read_text("utf-8", "replace").strip().splitlines()
+    def _read_error_suffix(self) -> str:
+        lines = self._stderr_path.read_text("utf-8", "replace").strip().splitlines()
         return f": {lines[-1].removeprefix('epochfence: ')}" if lines else ""
 
     def stop(self) -> None:
@@ -131,6 +138,6 @@ class Processor:
         with process:  # closes its pipe, and waits
             process.terminate()
             try:
-                process.wait(_LEAVE_TIMEOUT_S)
+                process.wait(_STOP_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()

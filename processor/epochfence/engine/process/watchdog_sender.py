@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.engine.task import PartitionTask
-from epochfence.engine.watchdog import Watchdog, timeout_of
+from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.logger import Log
@@ -23,12 +23,12 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 log = Log()
 
-_LOOK_EVERY_S = 0.1
-_MOST_AT_ONCE = 200
+_POLL_INTERVAL_S = 0.1
+_MAX_TIMEOUTS_PER_POLL = 200
 """2,000 a second. After an outage everything is overdue, and a burst of 100,000 would delay new calls by seconds."""
 
 
-class Watchdogs:
+class WatchdogSender:
     """Owns one Watchdog per assigned partition."""
 
     def __init__(self, producer: EventProducer, topic: str, slot: str, grace_ms: int) -> None:
@@ -36,64 +36,66 @@ class Watchdogs:
         self._topic = topic
         self._source = f"watchdog {slot}"
         self._grace_ms = grace_ms
-        self._dogs: dict[int, Watchdog] = {}
-        self._looked_at = 0.0
+        self._watchdogs: dict[int, Watchdog] = {}
+        self._polled_at_s = 0.0
 
-    def arrived(self, tasks: Iterable[PartitionTask], kept: Iterable[int] = ()) -> None:
+    def set_tasks(self, tasks: Iterable[PartitionTask], reused: Iterable[int] = ()) -> None:
         """Switch to a new assignment. The `reused` partitions keep their running timers."""
-        self._dogs = {number: self._dogs[number] for number in kept}
+        self._watchdogs = {partition: self._watchdogs[partition] for partition in reused}
         for task in tasks:
-            if task.number not in self._dogs:
-                self.restored_again(task)
+            if task.partition_id not in self._watchdogs:
+                self.replace_task(task)
 
-    def restored_again(self, task: PartitionTask) -> None:
+    def replace_task(self, task: PartitionTask) -> None:
         """Watch a restored partition. Epochs that were already being watched keep their timers."""
         now_s = time.monotonic()
-        dog = self._dogs.setdefault(task.number, Watchdog(self._grace_ms, (), now_s))
-        dog.observe(task.records, now_s)
+        watchdog = self._watchdogs.setdefault(task.partition_id, Watchdog(self._grace_ms, (), now_s))
+        watchdog.observe(task.unfinished_records, now_s)
 
-    def committed(self, number: int, ended: TableChanges) -> None:
-        dog = self._dogs.get(number)
-        if dog is not None:
-            dog.observe(ended.changed.values(), time.monotonic())
-            dog.forget(ended.forgotten)
+    def on_commit(self, partition: int, table_changes: TableChanges) -> None:
+        watchdog = self._watchdogs.get(partition)
+        if watchdog is not None:
+            watchdog.observe(table_changes.changed.values(), time.monotonic())
+            watchdog.remove_expired(table_changes.forgotten)
 
-    def look(self, tasks: dict[int, PartitionTask]) -> int:
+    def send_due_timeouts(self, tasks: dict[int, PartitionTask]) -> int:
         """Send a batch of due timeouts and return its size. An undelivered one is due again after the grace period."""
         now_s = time.monotonic()
-        if now_s - self._looked_at < _LOOK_EVERY_S:
+        if now_s - self._polled_at_s < _POLL_INTERVAL_S:
             return 0
         sent = 0
-        self._looked_at = now_s
-        share = max(1, _MOST_AT_ONCE // max(1, len(self._dogs)))
-        for number, dog in self._dogs.items():
-            task = tasks.get(number)
-            due = [] if task is None else dog.due(now_s, task.stream_time_ms, share)
+        self._polled_at_s = now_s
+        limit_per_partition = max(1, _MAX_TIMEOUTS_PER_POLL // max(1, len(self._watchdogs)))
+        for partition, watchdog in self._watchdogs.items():
+            task = tasks.get(partition)
+            due = [] if task is None else watchdog.poll_due(now_s, task.stream_time_ms, limit_per_partition)
             if due:
-                log.info("watchdog asks for fences", partition=number, calls=len(due), first=due[0].call_id)
-                sent += sum(self._send(number, record) for record in due)
+                log.info("watchdog asks for fences", partition=partition, calls=len(due), first=due[0].call_id)
+                sent += sum(self._send(partition, record) for record in due)
         self._producer.poll(0)
         return sent
 
-    def _send(self, number: int, record: CallRecord) -> int:
-        event = timeout_of(record, self._source, wall_clock_ms())
+    def _send(self, partition: int, record: CallRecord) -> int:
+        event = build_watchdog_timeout(record, self._source, wall_clock_ms())
         try:
-            self._producer.produce(self._topic, encode_event(event), record.call_id.encode(), number, _delivered)
+            self._producer.produce(self._topic, encode_event(event), record.call_id.encode(), partition, _on_delivery)
         except (BufferError, KafkaException) as error:
             log.warning("watchdog could not send", call_id=record.call_id, why=str(error))
             return 0
         return 1
 
 
-def open_watchdogs(settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str) -> Watchdogs | None:
+def open_watchdog_sender(
+    settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str
+) -> WatchdogSender | None:
     """Return None if the watchdog is disabled."""
     if not settings.watchdog:
         return None
     producer = EventProducer(sender_config(settings, bootstrap))
-    return Watchdogs(producer, input_topics[INPUT_TOPICS.index("timeouts")], slot, settings.watchdog_grace_ms)
+    return WatchdogSender(producer, input_topics[INPUT_TOPICS.index("timeouts")], slot, settings.watchdog_grace_ms)
 
 
-def _delivered(error: KafkaError | None, message: Message | None) -> None:
+def _on_delivery(error: KafkaError | None, message: Message | None) -> None:
     if error is not None:
         partition = None if message is None else message.partition()
         log.warning("watchdog could not send", partition=partition, why=error.str())

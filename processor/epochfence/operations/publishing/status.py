@@ -16,8 +16,13 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from epochfence.engine.process.health import HealthStatus
-from epochfence.engine.process.metrics import LAG_IS_OLD_S
-from epochfence.engine.process.status_server import ASK_EVERY_S, StatusServer, address, stable_offsets
+from epochfence.engine.process.metrics import STABLE_OFFSET_TTL_S
+from epochfence.engine.process.status_server import (
+    OFFSET_POLL_INTERVAL_S,
+    StatusServer,
+    fetch_stable_offsets,
+    parse_worker_address,
+)
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import close_admin, lasting_admin
@@ -93,7 +98,7 @@ class PublisherStatus(Collector):
         return self._waiting_for is None and all(self._published[number] >= end for number, end in ends.items())
 
     def _is_cluster_silent(self) -> bool:
-        return now_s() - self._ends_at_s > LAG_IS_OLD_S
+        return now_s() - self._ends_at_s > STABLE_OFFSET_TTL_S
 
     def live(self) -> HealthStatus:
         """Report whether the loop is running. A cluster outage passes, since a restart would not help."""
@@ -105,7 +110,7 @@ class PublisherStatus(Collector):
         """Report whether the cluster responds and the publisher has caught up since startup or its last error."""
         why = [reason for reason in (self._waiting_for, self.live().body.get("why")) if reason]
         if self._is_cluster_silent():
-            why.append(f"the cluster has not answered for {LAG_IS_OLD_S:.0f} s")
+            why.append(f"the cluster has not answered for {STABLE_OFFSET_TTL_S:.0f} s")
         if why:
             return HealthStatus(False, {"ready": False, "why": why})
         return HealthStatus(True, {"ready": True})
@@ -135,10 +140,10 @@ class _ProcessStatus:
         ProcessCollector(registry=self._registry)
 
     def live(self) -> HealthStatus:
-        return min((status.live() for status in self._statuses), key=lambda health: health.good)
+        return min((status.live() for status in self._statuses), key=lambda health: health.ok)
 
     def ready(self) -> HealthStatus:
-        return min((status.ready() for status in self._statuses), key=lambda health: health.good)
+        return min((status.ready() for status in self._statuses), key=lambda health: health.ok)
 
     def exposition(self, accept: str) -> tuple[bytes, str]:
         """Return (metrics, content type) in the format that the Accept header requests."""
@@ -173,7 +178,7 @@ def serving(
 def _bind(status: _ProcessStatus, chosen: str | None) -> StatusServer | None:
     if chosen == "":
         return None
-    host, port = address(chosen or DEFAULT_ADDRESS, worker=0)
+    host, port = parse_worker_address(chosen or DEFAULT_ADDRESS, index=0)
     try:
         return StatusServer(host, port, status, status.exposition)
     except OSError as error:
@@ -186,13 +191,13 @@ def _bind(status: _ProcessStatus, chosen: str | None) -> StatusServer | None:
 
 def _ask_for_ends(status: PublisherStatus, settings: Settings, bootstrap: str, over: threading.Event) -> None:
     admin = None
-    while not over.wait(ASK_EVERY_S):
+    while not over.wait(OFFSET_POLL_INTERVAL_S):
         if not status.places:
             continue
         # An outage already shows in /ready and in the lag_seconds metric.
         with suppress(EpochfenceError, KafkaException):
             if admin is None:
                 admin = lasting_admin(admin_config(settings, bootstrap))
-            status.note_ends({number: end for (_, number), end in stable_offsets(admin, status.places).items()})
+            status.note_ends({number: end for (_, number), end in fetch_stable_offsets(admin, status.places).items()})
     if admin is not None:
         close_admin(admin)
