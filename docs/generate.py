@@ -19,7 +19,7 @@ from pathlib import Path
 
 from docs import verbs
 from epochfence import settings
-from epochfence.log.kafka.acls_by_role import ROLES, TOPIC, rights_of
+from epochfence.log.kafka.acls_by_role import ROLES, TOPIC, get_required_acls
 from epochfence.log.topics import Role, load_topic_specs
 from epochfence.protocol.fold import ROWS, Row
 from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict
@@ -83,13 +83,15 @@ def rights_cells(role: Role) -> list[str]:
     """The five cells of a role. Its DESCRIBE on topics is said once for all."""
     topics: dict[str, list[str]] = {}
     others = []
-    for right in rights_of(role, ""):
-        if right.kind == TOPIC:
+    for right in get_required_acls(role, ""):
+        if right.resource_type == TOPIC:
             topics.setdefault(right.operation, []).append(right.name)
         elif right.name == "*":
             others.append(f"{right.operation} on the transactional ids")
         else:
-            others.append(f"{right.operation} on the {right.kind} `{right.name}{'*' if right.prefixed else ''}`")
+            others.append(
+                f"{right.operation} on the {right.resource_type} `{right.name}{'*' if right.prefixed else ''}`"
+            )
     named = {
         operation: "all topics" if len(names) == len(load_topic_specs()) else ", ".join(f"`{name}`" for name in names)
         for operation, names in topics.items()

@@ -20,7 +20,7 @@ from bench.harness.report import Cell, count, figure, table
 from epochfence.clients import Committed, Planner, ToolRun, connect
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
@@ -99,7 +99,7 @@ async def measure(path: Path, calls: int) -> dict[str, float]:
         before = time.perf_counter()
         await asyncio.gather(*(some() for _ in range(AT_ONCE)))
         rate = AT_ONCE * (calls // 10) / (time.perf_counter() - before)
-        processor = processor_at(path)
+        processor = fetch_processor_pid(path)
         assert processor is not None
         memory_kib = int(subprocess.check_output(["ps", "-o", "rss=", "-p", str(processor)]))
         os.kill(processor, signal.SIGKILL)

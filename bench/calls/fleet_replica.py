@@ -103,7 +103,7 @@ def run_reader(settings: Settings, bootstrap: str) -> None:
     positions = dict.fromkeys(range(PARTITIONS), 0)
     with closing(reader.consumer):
         while True:
-            reader.begin(positions)
+            reader.assign(positions)
             ended: set[int] = set()
             while len(ended) < PARTITIONS:
                 fetched = reader.fetch()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.harness.processes import cpu_s_of
 from epochfence.agents import Fence, fenced
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 
 _LANES = 100
 
@@ -30,7 +30,7 @@ async def run_lane(fence: Fence, conversation: str, calls: int) -> None:
 
 
 def cpu_s_so_far(log: Path) -> float:
-    processor = processor_at(log)
+    processor = fetch_processor_pid(log)
     assert processor is not None
     return time.process_time() + cpu_s_of([processor])
 

@@ -24,7 +24,7 @@ from epochfence.clients import Compensator, MemoryJournal, connect
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
@@ -73,7 +73,7 @@ async def start_and_undo(path: Path, folder: Path, days: int) -> dict[str, float
     """The CPU times are those of this process and of the processor together."""
 
     def clocks() -> tuple[float, float]:
-        processor = processor_at(path)
+        processor = fetch_processor_pid(path)
         return time.perf_counter(), time.process_time() + cpu_s_of([] if processor is None else [processor])
 
     found: dict[str, float] = {}
@@ -121,7 +121,7 @@ def measure(folder: Path, days: int, each_day: int, *, with_memory: bool) -> dic
             whole = _verb(path, "archive", str(archive), "--older-than", "1d", "--apply")
             found["archive of all, CPU s"], found["archive of all, MiB"] = whole
     finally:
-        if (processor := processor_at(path)) is not None:
+        if (processor := fetch_processor_pid(path)) is not None:
             os.kill(processor, signal.SIGTERM)
     return {name: round(value, 2) for name, value in found.items()}
 

@@ -8,8 +8,8 @@ from bench.harness.stage import Stage
 from bench.harness.workload import random_bodies
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
-from epochfence.log.kafka.topic_facts import read_topic_facts
-from epochfence.log.running_hash import START
+from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
+from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, InputPosition, about_no_record
 from epochfence.protocol.events import Input, Result, ToolCall
@@ -64,7 +64,7 @@ def seal(stage: Stage) -> None:
     """Write to each partition the one decision whose checkpoint says that its table is whole."""
     now_ms = wall_clock_ms()
     producer = Producer(sender_config(stage.settings, stage.bootstrap))
-    facts = read_topic_facts(load_settings(topic_prefix=stage.prefix), stage.bootstrap)
+    facts = connect_and_fetch_metadata(load_settings(topic_prefix=stage.prefix), stage.bootstrap)
     encoder = DecisionEncoder(_RULES_VERSION)
     for partition in range(stage.partitions):
         checkpoint = _checkpoint(facts, now_ms)
@@ -107,5 +107,5 @@ def _checkpoint(facts: TopicFacts, now_ms: int) -> Checkpoint:
         stream_time_ms=now_ms,
         retention_ms=parameters.retention_ms,
         max_body_bytes=parameters.max_body_bytes,
-        chain=START,
+        chain=INITIAL_CHAIN,
     )

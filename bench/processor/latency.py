@@ -32,7 +32,7 @@ from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours,
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
-from epochfence.log.kafka.options import reader_config, waiting_sender_config
+from epochfence.log.kafka.options import low_latency_sender_config, reader_config
 from epochfence.log.topics import topic_name
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy, Verdict
@@ -78,7 +78,7 @@ def events_in_time(stage: Stage, rate: int, seconds: float, decides: bool) -> li
 
     None where the decisions do not keep up with the events. Raises SystemExit where they are wrong or missing.
     """
-    producer = Producer(waiting_sender_config(stage.settings, stage.bootstrap))
+    producer = Producer(low_latency_sender_config(stage.settings, stage.bootstrap))
     reader = _reader_at_end(stage)
     topic = topic_name(stage.prefix, "tool-calls")
     ready = list(tool_calls(int(rate * (seconds + _UNCOUNTED_S)), stage.partitions))

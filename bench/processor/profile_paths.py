@@ -55,10 +55,10 @@ class Nowhere:
     def __init__(self) -> None:
         self.decisions = 0
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self.decisions += 1
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         pass
 
 

@@ -19,11 +19,11 @@ from bench.harness.stage import broker, new_stage
 from bench.harness.watching import Look, second_half
 from bench.harness.workload import SMALL
 from bench.processor import throughput
-from epochfence.log.kafka.propagation import wait_until_known
-from epochfence.log.kafka.reader import high_watermarks
-from epochfence.log.kafka.topic_requirements import TopicNeeds
-from epochfence.log.kafka.topic_setup import provide_topic
-from epochfence.log.topics import PUBLISHED_DECISIONS, published_decisions_spec
+from epochfence.log.kafka.propagation import wait_until_propagated
+from epochfence.log.kafka.reader import fetch_high_watermarks
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.log.kafka.topic_setup import ensure_topic
+from epochfence.log.topics import PUBLISHED_DECISIONS, load_published_decisions_spec
 
 EVENTS = 400_000
 PUBLISHERS = {"publisher": [], "publisher with `--bodies`": ["--bodies"]}
@@ -43,8 +43,10 @@ class Run(NamedTuple):
 def measure(backlog: Backlog, options: list[str], directory: Path) -> Run:
     """Publish the decisions to a new topic, which is deleted afterwards. Raises SystemExit for a wrong count."""
     stage = backlog.stage
-    topic = provide_topic(stage.admin, published_decisions_spec(), stage.prefix, stage.bootstrap, TopicNeeds())
-    high_watermarks(stage.admin, [topic], list(range(stage.partitions)))  # this waits for the leaders
+    topic = ensure_topic(
+        stage.admin, load_published_decisions_spec(), stage.prefix, stage.bootstrap, TopicRequirements()
+    )
+    fetch_high_watermarks(stage.admin, [topic], list(range(stage.partitions)))  # this waits for the leaders
     log = directory / "publisher.log"
     command = [sys.executable, "-m", "epochfence", "publish", "--decisions", "--no-outcomes", *options, *stage.where]
     command += ["--state", str(directory / "publisher"), "--metrics-address", ""]
@@ -56,7 +58,7 @@ def measure(backlog: Backlog, options: list[str], directory: Path) -> Run:
     if (written := stage.ends(PUBLISHED_DECISIONS)) != backlog.events:
         raise WrongRunError(f"the publisher has written {written:,} records for {backlog.events:,} decisions")
     stage.admin.delete_topics([topic])[topic].result()
-    wait_until_known(lambda: topic not in stage.admin.list_topics(timeout=10).topics)
+    wait_until_propagated(lambda: topic not in stage.admin.list_topics(timeout=10).topics)
     first, last = second_half(list(memory_mb))
     counted = last.offset - first.offset
     cpu_us = None if first.cpu_s is None or last.cpu_s is None else (last.cpu_s - first.cpu_s) / counted * 1e6

@@ -174,11 +174,11 @@ def test_its_halves_add_up_and_are_found_by_time(incident: Incident) -> None:
     bounds = history.bounds(topic)
     records = list(history.read(topic, *bounds))
     for moment_ms in (0, incident.half_ms, *(record.timestamp_ms for record in records), 2**50):
-        offset = history.offset_at(topic, moment_ms)
+        offset = history.find_offset_by_time(topic, moment_ms)
         assert [r.offset for r in records if r.offset >= offset] == [
             r.offset for r in records if r.timestamp_ms >= moment_ms
         ]
-    assert history.offset_at(topic, 2**50) == bounds.high_watermark
+    assert history.find_offset_by_time(topic, 2**50) == bounds.high_watermark
 
 
 def test_its_page_links_to_the_timelines(incident: Incident, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.security import BrokerSecurity
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.paths import path_of
+from epochfence.log.file.paths import resolve_log_path
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.settings import load_settings
 from tests.support.servers.cluster import cannot
@@ -355,7 +355,7 @@ def test_a_local_broker_without_topics_does_not_take_the_place_of_a_file_in_use(
     assert find_log(load_settings()) == in_use
     broker = LocalBroker(ran_before).start().bootstrap_servers
     assert find_log(load_settings()) == broker, "the file is not there yet"
-    with LogFile(path_of(in_use), writable=True, prefix="epochfence."):
+    with LogFile(resolve_log_path(in_use), writable=True, prefix="epochfence."):
         pass
     assert find_log(load_settings()) == in_use
     assert epochfence("topics", "apply", "--bootstrap-servers", broker).returncode == 0

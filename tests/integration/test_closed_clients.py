@@ -60,7 +60,7 @@ def test_the_error_of_a_failed_connection_holds_no_client(fenced, opened, change
 
 def test_a_closed_reader_has_no_client_left(fenced, opened):
     with CommittedLog(fenced.settings, fenced.sandbox.bootstrap, DECISIONS) as kept:
-        kept.all_of([0])
+        kept.fetch_full_spans([0])
         assert opened()
     until(lambda: not opened(), f"{kept} has no client")
 

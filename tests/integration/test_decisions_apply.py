@@ -136,7 +136,7 @@ def test_a_member_that_reads_again_from_its_positions_gets_nothing_that_it_had_r
                     read += len((await reading.next()).decisions)
                 while True:
                     decided.send(40)
-                    if reading._ahead.result().records:
+                    if reading._prefetch.result().records:
                         break
                     await reading.next()
                 await reading.seek_to_stored_offsets()

@@ -18,7 +18,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.agents.metrics import FenceCollector
 from epochfence.clients import connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
-from epochfence.log.kafka.acls_by_role import Right
+from epochfence.log.kafka.acls_by_role import Acl
 from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.alert_rules import ALERTS, RULES, program
@@ -96,7 +96,7 @@ def test_a_publisher_that_cannot_read_events_lags_and_is_live_but_not_ready(brok
     def lag():
         return sum(samples(publisher.port).get("epochfence_publisher_lag_records", {}).values())
 
-    with broker.without("publisher", Right("topic", "epochfence.tool-calls", "READ")):
+    with broker.without("publisher", Acl("topic", "epochfence.tool-calls", "READ")):
         produce_as_the_readme(broker, "order-8")
         until(lambda: lag() > 0 and not publisher.passes("readiness"), "the failure shows", 90)
         assert publisher.passes("liveness")

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind
@@ -111,7 +111,7 @@ def test_the_way_from_no_topics_over_topics_of_another_team(sandbox: Sandbox) ->
     assert (refused.count("topic is missing"), f"{sandbox.prefix}results, " in refused) == (1, True)
     admin = AdminClient({"bootstrap.servers": sandbox.bootstrap})
     for name, spec in load_topic_specs().items():
-        create_topic(admin, sandbox.prefix + name, spec, 1, 1, TopicNeeds())
+        create_topic(admin, sandbox.prefix + name, spec, 1, 1, TopicRequirements())
     (schemas,) = [one for one in examined(sandbox)["findings"] if one["kind"] == "TOPIC"]
     assert "more: `epochfence run` or " in schemas["sentence"]
 

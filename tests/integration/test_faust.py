@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from epochfence.clients.call_ids import for_business_key
-from epochfence.log.running_hash import START
+from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.wire.codec import FRAME_BYTES, SINGLE_OBJECT_MAGIC, DecisionEncoder, NoLookup, OutputDecoder
@@ -87,7 +87,7 @@ def committed_of(call_id: str) -> Decision:
 def value_of(decision: Decision, *, sealed: bool = True) -> bytes:
     encoder = DecisionEncoder()
     inputs = tuple(InputPosition(topic, "id", 0) for topic in INPUT_TOPICS)
-    checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, START)
+    checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, INITIAL_CHAIN)
     return encoder.value(encoder.body(decision), encoder.tail(0, checkpoint if sealed else None))
 
 

@@ -44,7 +44,7 @@ def start(sandbox, package=None):
 
 def newest_snapshot(sandbox):
     with closing(ClusterSource(settings_of(sandbox), sandbox.bootstrap).open_point_lookup()) as points:
-        return points.newest_snapshot(0)
+        return points.fetch_newest_snapshot(0)
 
 
 def add_history(sandbox):

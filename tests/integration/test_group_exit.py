@@ -8,8 +8,8 @@ from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.errors import ClusterError
 from epochfence.log.kafka import reconnect
-from epochfence.log.kafka.options import sharing_reader_config
-from epochfence.log.kafka.reconnect import LastingConsumer
+from epochfence.log.kafka.options import group_reader_config
+from epochfence.log.kafka.reconnect import ReconnectingConsumer
 from epochfence.operations import repair
 from epochfence.settings import load_settings
 from tests.support.servers.sandbox import Sandbox
@@ -66,8 +66,8 @@ def late_consumer(sandbox, found, *, fails=False):
 def test_a_view_closes_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found, asked = [], []
     monkeypatch.setattr(reconnect, "Consumer", late_consumer(sandbox, found))
-    config = sharing_reader_config(settings, sandbox.bootstrap, "orders")
-    consumer = LastingConsumer(config)
+    config = group_reader_config(settings, sandbox.bootstrap, "orders")
+    consumer = ReconnectingConsumer(config)
     consumer.subscribe([sandbox.prefix + "decisions"], lambda *told: asked.append(told), lambda *_: None)
     consumer.close()
     assert found == [0]

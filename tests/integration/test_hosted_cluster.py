@@ -14,7 +14,7 @@ from bench.harness.java_build import find_javac
 from epochfence.broker import java
 from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError
-from epochfence.log.kafka.broker_requirements import VERIFICATION, broker_settings
+from epochfence.log.kafka.broker_requirements import VERIFICATION_SETTING, fetch_broker_settings
 from epochfence.settings import load_settings
 from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import Proxy
@@ -139,8 +139,8 @@ def test_a_backlog_is_decided_once_through_a_kill(hosted, prefix, tmp_path):
 
 def test_the_doctor_names_a_verification_that_is_off_before_any_topic_exists(hosted, verb):
     admin = AdminClient({"bootstrap.servers": hosted[0].bootstrap_servers})
-    entry = ConfigEntry(VERIFICATION, "false", incremental_operation=AlterConfigOpType.SET)
+    entry = ConfigEntry(VERIFICATION_SETTING, "false", incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource("broker", "1", incremental_configs=[entry])
     admin.incremental_alter_configs([resource])[resource].result(30)
-    until(lambda: broker_settings(admin)[1][VERIFICATION] == "false", "the broker knows the change")
-    assert f"CRITICAL broker 1: {VERIFICATION} is false" in verb("doctor", exit_code=1)
+    until(lambda: fetch_broker_settings(admin)[1][VERIFICATION_SETTING] == "false", "the broker knows the change")
+    assert f"CRITICAL broker 1: {VERIFICATION_SETTING} is false" in verb("doctor", exit_code=1)

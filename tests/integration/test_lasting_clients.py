@@ -17,10 +17,10 @@ from epochfence.clients.reading.group_reading import KafkaGroupReader
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.kafka import producer as producer_module
 from epochfence.log.kafka import reconnect
-from epochfence.log.kafka.async_reader import CommittedReading
-from epochfence.log.kafka.options import admin_config, reader_config, sender_config, sharing_reader_config
+from epochfence.log.kafka.async_reader import AsyncCommittedReader
+from epochfence.log.kafka.options import admin_config, group_reader_config, reader_config, sender_config
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.log.kafka.reconnect import LastingConsumer, lasting_admin
+from epochfence.log.kafka.reconnect import ReconnectingConsumer, create_reconnecting_admin
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from tests.support.logs import builders
@@ -59,7 +59,7 @@ class _Forgetful(Consumer):
 @pytest.fixture
 def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
     monkeypatch.setattr(reconnect, "Consumer", _Forgetful)
-    monkeypatch.setattr(reconnect, "_ASK_EVERY_S", 0.3)
+    monkeypatch.setattr(reconnect, "_PROBE_INTERVAL_S", 0.3)
     _Forgetful.has_forgotten, _Forgetful.opened = [], []
     with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
         sandbox.apply()
@@ -67,14 +67,14 @@ def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.M
         yield sandbox
 
 
-def read(consumer: LastingConsumer, seen: list[tuple[int, int]], count: int) -> None:
+def read(consumer: ReconnectingConsumer, seen: list[tuple[int, int]], count: int) -> None:
     while len(seen) < count:
-        messages = consumer.take(1_000, 0.05)
+        messages = consumer.poll_batch(1_000, 0.05)
         seen += [(message.partition() or 0, message.offset() or 0) for message in messages if message.error() is None]
 
 
 def test_a_reader_that_hears_nothing_goes_on_where_it_was(sandbox: Sandbox) -> None:
-    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
+    consumer = ReconnectingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     consumer.assign([TopicPartition(sandbox.prefix + "results", number, 0) for number in (0, 1)])
     seen: list[tuple[int, int]] = []
     for count in (100, 200):
@@ -87,10 +87,10 @@ def test_a_reader_that_hears_nothing_goes_on_where_it_was(sandbox: Sandbox) -> N
 
 def test_a_member_of_a_group_that_hears_nothing_joins_anew(sandbox: Sandbox) -> None:
     settings = load_settings(topic_prefix=sandbox.prefix, session_timeout_ms=6_000)
-    consumer = LastingConsumer(sharing_reader_config(settings, sandbox.bootstrap, "view"))
+    consumer = ReconnectingConsumer(group_reader_config(settings, sandbox.bootstrap, "view"))
     seen: list[tuple[int, int]] = []
 
-    def assigned(consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
+    def assigned(consumer: ReconnectingConsumer, partitions: list[TopicPartition]) -> None:
         """From the position that somebody keeps, as a view does."""
         for partition in partitions:
             partition.offset = sum(number == partition.partition for number, _ in seen)
@@ -106,10 +106,10 @@ def test_a_member_of_a_group_that_hears_nothing_joins_anew(sandbox: Sandbox) -> 
 
 
 def test_a_quiet_topic_costs_no_consumer(sandbox: Sandbox) -> None:
-    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
+    consumer = ReconnectingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     consumer.assign([TopicPartition(sandbox.prefix + "results", 0, 0)])
     for _ in range(40):
-        consumer.take(1_000, 0.05)
+        consumer.poll_batch(1_000, 0.05)
     assert len(_Forgetful.opened) == 1
     consumer.close()
 
@@ -128,12 +128,12 @@ def test_an_admin_client_that_got_no_answer_is_another_one_the_next_time(
         return opened[-1]
 
     monkeypatch.setattr(reconnect, "AdminClient", lost)
-    admin = lasting_admin(admin_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
+    admin = create_reconnecting_admin(admin_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     with pytest.raises(KafkaException):
         admin.describe_cluster(request_timeout=0.5).result(10)
     assert admin.describe_cluster(request_timeout=5).result(10).nodes
     with pytest.raises(KafkaException):
-        lasting_admin({"bootstrap.servers": "127.0.0.1:1"}).list_topics(timeout=0.2)
+        create_reconnecting_admin({"bootstrap.servers": "127.0.0.1:1"}).list_topics(timeout=0.2)
     assert len(opened) == 3
 
 
@@ -156,7 +156,7 @@ def test_a_new_producer_sends_the_unsent_events_of_the_old_one_in_their_order(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producer_module, "Producer", _Lost)
-    monkeypatch.setattr(producer_module, "_ASK_EVERY_S", 0.3)
+    monkeypatch.setattr(producer_module, "_PROBE_INTERVAL_S", 0.3)
     producer = EventProducer(sender_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     told: list[tuple[KafkaError | None, int | None]] = []
 
@@ -186,15 +186,15 @@ def test_a_producer_that_has_sent_nothing_rests(sandbox: Sandbox) -> None:
 def test_acknowledgements_go_on_after_any_error(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     errors: list[Exception] = [RuntimeError("can't start new thread"), ClusterError("no memory")]
     fail_polls(monkeypatch, lambda: errors.pop() if errors else None)
-    refused: list[type[CommittedReading]] = []
+    refused: list[type[AsyncCommittedReader]] = []
 
-    def without_thread(*arguments: Any) -> CommittedReading:
+    def without_thread(*arguments: Any) -> AsyncCommittedReader:
         if not refused:
-            refused.append(CommittedReading)
+            refused.append(AsyncCommittedReader)
             raise RuntimeError("can't start new thread")
-        return CommittedReading(*arguments)
+        return AsyncCommittedReader(*arguments)
 
-    monkeypatch.setattr(kafka_connection, "CommittedReading", without_thread)
+    monkeypatch.setattr(kafka_connection, "AsyncCommittedReader", without_thread)
 
     async def append() -> None:
         async with connect(settings_of(sandbox)) as connection, asyncio.timeout(60):
@@ -254,15 +254,15 @@ def test_a_member_of_a_group_asks_again_where_it_begins(
     aborted.flush(30)
     aborted.abort_transaction(30)  # so there are offsets and no decisions
     refusals = [KafkaException(KafkaError(code))] * times
-    ask = LastingConsumer.get_watermark_offsets
+    ask = ReconnectingConsumer.get_watermark_offsets
 
-    def refused(consumer: LastingConsumer, partition: TopicPartition, timeout_s: float) -> tuple[int, int]:
+    def refused(consumer: ReconnectingConsumer, partition: TopicPartition, timeout_s: float) -> tuple[int, int]:
         if refusals:
             raise refusals.pop()
         return ask(consumer, partition, timeout_s)
 
-    monkeypatch.setattr(LastingConsumer, "get_watermark_offsets", refused)
-    config = sharing_reader_config(settings_of(sandbox), sandbox.bootstrap, "view")
+    monkeypatch.setattr(ReconnectingConsumer, "get_watermark_offsets", refused)
+    config = group_reader_config(settings_of(sandbox), sandbox.bootstrap, "view")
 
     async def read() -> None:
         reading = KafkaGroupReader(config, sandbox.prefix + "decisions", lambda _: {0: 2}, OutputDecoder(NoLookup()))

@@ -9,7 +9,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from epochfence.broker.security import BrokerSecurity
 from epochfence.engine.process import temporary_processor
 from epochfence.log.kafka import propagation, topic_setup
-from epochfence.log.kafka.acls_by_role import TOPIC, Right
+from epochfence.log.kafka.acls_by_role import TOPIC, Acl
 from epochfence.log.kafka.topic_setup import load_topic_specs
 from epochfence.operations.acls import apply_grants, grants_of, principals_of
 from tests.integration.test_topics import Topics
@@ -167,7 +167,7 @@ def test_fix_config_also_waits_for_a_correction_that_another_has_just_made(topic
     monkeypatch.setattr(topic_setup, "_compare_settings", after_the_other)
     # The next step takes so long that the late broker would catch up by chance.
     monkeypatch.setattr(
-        topic_setup, "missing_schemas", lambda *_: afterwards.append(late_retention(topics, "results")) or {}
+        topic_setup, "find_missing_schemas", lambda *_: afterwards.append(late_retention(topics, "results")) or {}
     )
     for _ in range(3):
         assert topics.apply(fix_config=True) == []
@@ -176,13 +176,13 @@ def test_fix_config_also_waits_for_a_correction_that_another_has_just_made(topic
 
 
 def test_the_wait_needs_no_right_to_read_settings(topics, brokers):
-    with brokers.without(Right(TOPIC, topics.prefix + "results", "DESCRIBE_CONFIGS")):
+    with brokers.without(Acl(TOPIC, topics.prefix + "results", "DESCRIBE_CONFIGS")):
         assert sum(line.startswith("created") for line in topics.apply()) == 7
 
 
 def test_the_wait_ends_without_an_error_if_a_broker_does_not_answer(topics, brokers, monkeypatch):
     topics.make("results")
-    monkeypatch.setattr(propagation, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(propagation, "RESPONSE_TIMEOUT_S", 1.0)
     with ThreadPoolExecutor(1) as pool, brokers.frozen(LATE):
         waiting = pool.submit(
             propagation.wait_for_every_broker, topics.admin, brokers.nodes, {topics.prefix + "results": {}}

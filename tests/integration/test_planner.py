@@ -47,7 +47,7 @@ def test_a_program_that_forgets_to_close_its_connection_ends_all_the_same(fenced
 
 def test_the_decisions_about_a_call_are_found_at_any_offset(fenced: Fenced, monkeypatch: pytest.MonkeyPatch) -> None:
     # So that each is looked for by steps back and by halves, and not only in the newest records.
-    monkeypatch.setattr(point_lookup, "_NEAR", 1)
+    monkeypatch.setattr(point_lookup, "_NEARBY_RECORDS", 1)
 
     async def scene() -> None:
         async with connect(fenced.settings) as connection, Planner(connection, answer_timeout_ms=60_000) as planner:
@@ -64,13 +64,15 @@ def test_the_decisions_about_a_call_are_found_at_any_offset(fenced: Fenced, monk
                     break
             assert len(of_call) >= len(permits)
             for *before, newest in of_call.values():
-                assert connection._point_lookup.before(newest, lambda found: False) == before
-                assert connection._point_lookup.before(newest, lambda found: True) == before[:1]
+                assert connection._point_lookup.fetch_earlier_decisions(newest, lambda found: False) == before
+                assert connection._point_lookup.fetch_earlier_decisions(newest, lambda found: True) == before[:1]
                 assert await connection.decisions_before(newest, lambda found: False) == before
                 assert await connection.decisions_before(newest, lambda found: True) == before[:1]
             assert await connection.max_body_bytes() == fenced.settings.max_body_bytes
         async with connect(fenced.settings) as later:
-            later._point_lookup.before = None  # one read of each partition takes the place of all searches
+            later._point_lookup.fetch_earlier_decisions = (
+                None  # one read of each partition takes the place of all searches
+            )
             for *before, newest in (of_call[permit.call_id, permit.incarnation] for permit in permits[::3]):
                 assert await later.decisions_before(newest, lambda found: False) == before
 

@@ -18,19 +18,19 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            sealed, points, records = [], connection._point_lookup, connection._point_lookup._records
+            sealed, points, records = [], connection._point_lookup, connection._point_lookup._read_records
             async for batch in connection.read({}):
                 sealed += batch.decisions
                 if batch.caught_up:
                     break
-            points._records = lambda *place: reads.append(place) or records(*place)
+            points._read_records = lambda *place: reads.append(place) or records(*place)
             for found in [sealed[0], sealed[-1], *sealed[-40::4], *chance.sample(sealed, 12)]:
-                assert points.decision(0, found.decision.seq) == found
+                assert points.fetch_decision(0, found.decision.seq) == found
             with pytest.raises(LogError, match="no decision with seq"):
-                points.decision(0, len(sealed) + 1)
+                points.fetch_decision(0, len(sealed) + 1)
             reads.clear()
             for found in sealed[-30:]:
-                assert points.decision(0, found.decision.seq) == found
+                assert points.fetch_decision(0, found.decision.seq) == found
             assert len(reads) < 45
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as sandbox:
@@ -53,8 +53,8 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            records = connection._point_lookup._records
-            connection._point_lookup._records = lambda *place: reads.append(place) or records(*place)
+            records = connection._point_lookup._read_records
+            connection._point_lookup._read_records = lambda *place: reads.append(place) or records(*place)
             assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
             assert len(reads) < 10
             with pytest.raises(LogError, match="is no ToolCall"):

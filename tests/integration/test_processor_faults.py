@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.kafka.options import processor_consumer_config
 from epochfence.settings import load_settings
 from epochfence.wire.routing import partition_of
@@ -256,9 +256,7 @@ def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(sandbox: San
     admin = AdminClient({"bootstrap.servers": sandbox.bootstrap})
 
     def member_ids() -> set[str]:
-        return {
-            member.member_id for member in request_description(admin, f"{sandbox.prefix}processor").result().members
-        }
+        return {member.member_id for member in describe_group(admin, f"{sandbox.prefix}processor").result().members}
 
     until(lambda: len(member_ids()) == 2, "the first one waits to join")
     before = member_ids()

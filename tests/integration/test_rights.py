@@ -47,8 +47,8 @@ from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.preflight import run_preflight
 from epochfence.errors import AccessError
-from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
-from epochfence.log.kafka.open_transactions import TransactionWitness
+from epochfence.log.kafka.acls_by_role import ROLES, Acl, get_required_acls
+from epochfence.log.kafka.open_transactions import TransactionInspector
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
@@ -95,8 +95,8 @@ def processor(topics: SecureBroker, tmp_path_factory: pytest.TempPathFactory) ->
         yield processor
 
 
-def on(topic: str, operation: str) -> Right:
-    return Right("topic", PREFIX + topic, operation)
+def on(topic: str, operation: str) -> Acl:
+    return Acl("topic", PREFIX + topic, operation)
 
 
 def test_only_the_owner_can_read_the_secret_files(broker: SecureBroker) -> None:
@@ -235,7 +235,7 @@ def test_a_right_that_is_taken_away_is_said_at_ready_and_work_goes_on_when_it_is
         until(lambda: str(on("decisions", "WRITE")) in why(port), "it says what is missing")
         assert asked(port, "/live")[0] == 200
         with ExitStack() as all_others:
-            for right in set(rights_of("processor", PREFIX)) - {on("decisions", "WRITE")}:
+            for right in set(get_required_acls("processor", PREFIX)) - {on("decisions", "WRITE")}:
                 all_others.enter_context(topics.without("processor", right))
             until(lambda: str(on("results", "READ")) in why(port), "it says what else is missing")
     until(lambda: asked(port, "/ready")[0] == 200, "it is ready again")
@@ -284,7 +284,7 @@ def test_a_gateway_that_may_not_answer_any_more_starts_no_tool_until_it_may(
             with topics.without("gateway", on("results", "WRITE")):
                 let_go.set()
                 # What the gateway was told of its right is believed for a moment.
-                old = lambda: not gateways._inputs.is_writable(Result, within_s=2)  # noqa: E731
+                old = lambda: not gateways._inputs.is_write_verified(Result, within_s=2)  # noqa: E731
                 await asyncio.to_thread(until, old, "it asks again")
                 calling = asyncio.ensure_future(planner.call("note", b"second", timeout_ms=LONG_MS))
                 await asyncio.to_thread(stays, lambda: started == [b"first"], "no tool is started", 2.0)
@@ -398,17 +398,17 @@ def take_over_a_slot(settings: Settings) -> None:
     run_worker(settings, find_cluster(settings), "main-0", print, lambda: False, metrics, is_restart=False)
 
 
-def slots(operation: str) -> Right:
-    return Right("transactional id", PREFIX, operation, prefixed=True)
+def slots(operation: str) -> Acl:
+    return Acl("transactional id", PREFIX, operation, prefixed=True)
 
 
-def each(role: Role, *operations: str) -> list[Right]:
+def each(role: Role, *operations: str) -> list[Acl]:
     """Its rights of these operations, of any where none is named, but for those on transactional ids."""
-    rights = [right for right in rights_of(role, PREFIX) if right.kind != "transactional id"]
+    rights = [right for right in get_required_acls(role, PREFIX) if right.resource_type != "transactional id"]
     return [right for right in rights if not operations or right.operation in operations]
 
 
-def lines(broker: SecureBroker) -> Iterator[tuple[Role, Right, Callable[[Settings], Any]]]:
+def lines(broker: SecureBroker) -> Iterator[tuple[Role, Acl, Callable[[Settings], Any]]]:
     """Each role's rights, of those that are alike one, and something that cannot be done without it."""
     yield from (
         ("admin", right, verb("topics", "check")) for right in [*each("admin", "READ"), on("results", "DESCRIBE")]
@@ -432,7 +432,7 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Right, Callable[[Setting
     yield "compensator", on("compensations", "WRITE"), client(begin_a_compensator)
     yield from (("agent", right, client(open_a_fence)) for right in each("agent", "WRITE"))
     yield from (("publisher", right, begin_to_publish) for right in each("publisher", "READ"))
-    yield "reader", Right("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
+    yield "reader", Acl("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
     yield from (
         ("auditor", right, verb("audit", "verify")) for right in each("auditor") if right != on("schemas", "READ")
     )
@@ -533,8 +533,8 @@ def test_a_processor_may_name_the_producer_of_an_open_transaction(topics, transa
     sender.begin_transaction()
     sender.produce(PREFIX + "results", b"aborted", b"aborted", 0)
     assert sender.flush(30) == 0
-    with TransactionWitness(topics.settings("processor"), topics.bootstrap) as witness:
-        oldest = witness.oldest_producers([(PREFIX + "results", 0), (PREFIX + "compensations", 0)])
+    with TransactionInspector(topics.settings("processor"), topics.bootstrap) as witness:
+        oldest = witness.find_oldest_producers([(PREFIX + "results", 0), (PREFIX + "compensations", 0)])
     sender.abort_transaction(30)
     ((producer_id, name),) = oldest.values()
     assert (producer_id >= 0, name) == (True, named)

@@ -15,7 +15,7 @@ from epochfence.cli import topics as topics_verb
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
-from epochfence.log.kafka.schema_writing import own_schemas
+from epochfence.log.kafka.schema_writing import get_bundled_schemas
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_setup import (
     CALL_TOPICS,
@@ -86,7 +86,7 @@ def test_an_empty_cluster_gets_all_topics_and_schemas_and_then_nothing_differs(t
     assert {d.actual for d in topics.check()} == {"missing"}
     done = topics.apply()
     assert topics.counts() == {**dict.fromkeys(CALL_TOPICS, 4), SCHEMAS: 1}
-    assert len(done) == 7 + len(own_schemas())
+    assert len(done) == 7 + len(get_bundled_schemas())
     assert topics.check() == []
 
 
@@ -109,13 +109,13 @@ def test_doing_it_again_does_nothing_and_writes_no_schema_twice(topics: Topics) 
     topics.apply()
     ends = high_watermark(topics, SCHEMAS)
     assert topics.apply() == []
-    assert high_watermark(topics, SCHEMAS) == ends == len(own_schemas()) + 1, "and the pin"
+    assert high_watermark(topics, SCHEMAS) == ends == len(get_bundled_schemas()) + 1, "and the pin"
 
 
 def test_the_schemas_are_there_whole_under_their_fingerprints(topics: Topics) -> None:
     topics.apply()
     there = read_schemas(topics.admin, topics.reader, topics.prefix + SCHEMAS)
-    assert there.items() > {key: schema_text(name) for key, name in own_schemas().items()}.items()
+    assert there.items() > {key: schema_text(name) for key, name in get_bundled_schemas().items()}.items()
     assert all(is_under_its_key(key, text) for key, text in there.items()), "the pin is a schema too"
 
 
@@ -212,7 +212,7 @@ def test_more_copies_than_brokers_is_the_callers_mistake(topics: Topics) -> None
 
 def test_a_schema_that_is_gone_or_spoilt_is_named_and_written_again(topics: Topics) -> None:
     topics.apply()
-    keys = {name: key for key, name in own_schemas().items()}
+    keys = {name: key for key, name in get_bundled_schemas().items()}
     producer = Producer(topics.sender)
     producer.produce(topics.prefix + SCHEMAS, key=keys["result"], value=None)
     producer.produce(topics.prefix + SCHEMAS, key=keys["timeout"], value=b"not \xff a schema")

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.errors import UsageError
 from epochfence.log.kafka.reader import Stopped
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 
@@ -24,12 +24,12 @@ def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
 def test_topics_that_are_not_known_yet_are_asked_for_again(sandbox: Sandbox) -> None:
     later = threading.Timer(0.5, sandbox.apply)
     later.start()
-    assert topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0).partition_count == 3
+    assert fetch_topic_metadata(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0).partition_count == 3
     later.join()
 
 
 def test_topics_that_stay_unknown_are_named(sandbox: Sandbox) -> None:
     with pytest.raises(UsageError, match=r"topics are missing: .*tool-calls, .*`epochfence topics apply` creates them"):
-        topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 0.1)
+        fetch_topic_metadata(sandbox.admin, sandbox.reader_config, sandbox.prefix, 0.1)
     with pytest.raises(Stopped):
-        topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0, lambda: True)
+        fetch_topic_metadata(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0, lambda: True)

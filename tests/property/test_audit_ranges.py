@@ -31,7 +31,7 @@ def _copy(seed: int) -> GeneratedArchive:
     made.__dict__.update(LOGS[seed].__dict__, begin_at={})
     made.log = type(made.log)()
     made.log.topics = {name: list(records) for name, records in LOGS[seed].log.topics.items()}
-    made.log.ends = dict(LOGS[seed].log.ends)
+    made.log.end_offsets = dict(LOGS[seed].log.end_offsets)
     return made
 
 

@@ -37,7 +37,7 @@ def as_file(archive: MemoryArchive, path: Path) -> FileSource:
 
 @pytest.fixture(autouse=True)
 def _one_partition(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database, "PARTITIONS", 1)
+    monkeypatch.setattr(database, "DEFAULT_PARTITIONS", 1)
     # A file has no beginning that could have been deleted.
     monkeypatch.setattr(MemoryArchive, "bounds", lambda archive, topic: Bounds(0, _end(archive.topics[topic])))
 

@@ -58,7 +58,7 @@ class Life:
         if recovered.rewrite is not None:
             for transaction in split_table_rewrite(recovered.rewrite):
                 for key, value in transaction:
-                    self.log.table(0, key, value)
+                    self.log.write_table_row(0, key, value)
                 self.log.commit()
         self.task = PartitionTask(0, FACTS, self.parameters, event_decoders(NoLookup()), recovered.state)
         self.offer_all()
@@ -78,7 +78,7 @@ class Life:
 
     def offer_all(self) -> None:
         for number, (topic, start) in enumerate(zip(FACTS.input_topics, self.task.next_offsets, strict=True)):
-            for record in self.log.read(topic, start, self.log.ends[topic]):
+            for record in self.log.read(topic, start, self.log.end_offsets[topic]):
                 self.task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
             self.task.merge.mark_end(number)
 
@@ -164,7 +164,7 @@ def test_closed_calls_in_a_store_are_those_of_the_log(seed: int) -> None:
     # A store that was filled last of all still has the times of forgotten calls, up to the next transaction.
     topic = FACTS.input_topics[0]
     newest_ms = max(record.timestamp_ms for name in FACTS.input_topics for record in log.topics[name])
-    log.append(topic, log.ends[topic], newest_ms + 1, b"last", encode_event(call(call_id="last")))
+    log.append(topic, log.end_offsets[topic], newest_ms + 1, b"last", encode_event(call(call_id="last")))
     life.offer_all()
     life.end()
     report = check_log(log.as_checked(), merge_order=True)
@@ -252,7 +252,7 @@ def test_inputs_that_are_gone_are_refused() -> None:
     log = MemoryLog()
     fill(log, 1, 200)
     Life(log, 1).run()
-    log.ends[FACTS.input_topics[2]] = 3
+    log.end_offsets[FACTS.input_topics[2]] = 3
     with pytest.raises(
         LogError, match=r"m\.results\[0\]: it ends at offset 3, but events up to offset \d+ were decided"
     ):

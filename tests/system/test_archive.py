@@ -89,9 +89,11 @@ def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, mon
     for tries in count():
 
         def order(word, value):
-            begins = [log.decider._log.begin("decisions", number) for number in range(4)]
+            begins = [log.decider._log.start_offset("decisions", number) for number in range(4)]
             step = log.order(word, value)
-            if word == archived.DROP and begins != [log.decider._log.begin("decisions", one) for one in range(4)]:
+            if word == archived.DROP and begins != [
+                log.decider._log.start_offset("decisions", one) for one in range(4)
+            ]:
                 raise KeyboardInterrupt
             return step
 
@@ -124,14 +126,14 @@ def test_kept_records_leave_when_their_call_is_archived(path, tmp_path):
         log.now_ms += 10 * DAY_MS
         log.archive(tmp_path / "archive", 5)
         with LogFile(path) as file:
-            assert len(list(file.of_key("tool-calls", slow.input.partition, b"slow"))) == 1
+            assert len(list(file.read_newest_first("tool-calls", slow.input.partition, b"slow"))) == 1
             with pytest.raises(LogError, match="is archived, and this program has not read it"):
                 file_reading.read_decisions_from({slow.input.partition: 0}, file, is_first_read=False)
             log.send(log.result(slow))
             log.now_ms += 10 * DAY_MS
             assert is_remembered(log, "slow")  # a question does not hold the archive back
             log.archive(tmp_path / "archive", 5)
-            assert list(file.of_key("tool-calls", slow.input.partition, b"slow")) == []
+            assert list(file.read_newest_first("tool-calls", slow.input.partition, b"slow")) == []
 
 
 def open_work(log, kind):
@@ -169,7 +171,9 @@ def test_an_archive_stops_before_what_open_work_needs(path, tmp_path, kind, rete
         log.now_ms += 10 * DAY_MS
         assert log.archive(tmp_path / "archive", 4).held_by == [waiting]
         with LogFile(path) as file:
-            calls = {row[2] for n in range(4) for row in file.rows("tool-calls", n, 0, file.end("tool-calls", n))}
+            calls = {
+                row[2] for n in range(4) for row in file.read_rows("tool-calls", n, 0, file.end_offset("tool-calls", n))
+            }
         assert (b"needed" in calls, b"earlier" in calls) == (True, False)
         assert is_remembered(log, "needed") == (retention_ms == UNTIL_ARCHIVED_MS)
 
@@ -249,7 +253,7 @@ def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
         log.now_ms += 10 * DAY_MS
         log.archive(tmp_path / "archive", 5)
     with LogFile(path) as file:
-        kept = file.of_key("decisions", entered.input.partition, entered.call_id.encode())
+        kept = file.read_newest_first("decisions", entered.input.partition, entered.call_id.encode())
         assert [row[0] + 1 for row in kept] == [entered.seq]
 
 

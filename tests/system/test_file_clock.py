@@ -13,7 +13,7 @@ from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import partition as partition_module
 from epochfence.engine.file.decider import Decider
-from epochfence.log.file.database import PARTITIONS
+from epochfence.log.file.database import DEFAULT_PARTITIONS
 from epochfence.log.file.messages import EventToAppend
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
@@ -83,8 +83,8 @@ class Machine:
 
 def beside(call_id: str) -> Iterator[str]:
     """Names of other calls in its partition."""
-    number = partition_of(call_id.encode(), PARTITIONS)
-    return (name for name in map(str, count(8)) if partition_of(name.encode(), PARTITIONS) == number)
+    number = partition_of(call_id.encode(), DEFAULT_PARTITIONS)
+    return (name for name in map(str, count(8)) if partition_of(name.encode(), DEFAULT_PARTITIONS) == number)
 
 
 @pytest.fixture

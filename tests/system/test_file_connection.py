@@ -17,15 +17,15 @@ from epochfence.clients.connections import file as file_connection
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.clients.function_runner import ToolRun
 from epochfence.errors import ClusterError, LogError
-from epochfence.log.file.database import PARTITIONS, DiskError, LogFile
+from epochfence.log.file.database import DEFAULT_PARTITIONS, DiskError, LogFile
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import open_socket, reach
+from epochfence.log.file.paths import call_with_socket_path, open_socket
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.settings import Settings
 from tests.support.logs.builders import call
 from tests.support.logs.file_log import address, processors_of, run
 
-OPTIONS = ProcessorOptions.of(Settings())
+OPTIONS = ProcessorOptions.from_settings(Settings())
 
 
 async def nothing(run: ToolRun) -> bytes:
@@ -125,9 +125,9 @@ def test_a_client_reaches_the_next_processor_after_an_error_that_nobody_expects(
 def test_a_client_waits_while_others_fill_the_queue_of_the_processor(folder: Path) -> None:
     path = folder / "agent.epochfence"
     with open_socket() as listener, open_socket() as first, ThreadPoolExecutor(1) as threads:
-        reach(path, listener.bind)
+        call_with_socket_path(path, listener.bind)
         listener.listen(0)
-        reach(path, first.connect)
+        call_with_socket_path(path, first.connect)
         connecting = threads.submit(connect_to_processor, path, OPTIONS)
         with pytest.raises(TimeoutError):
             connecting.result(0.2)
@@ -141,7 +141,7 @@ def test_decisions_that_are_missing_in_the_file_are_an_error_for_a_reader(folder
         async with connect(address(folder)) as connection, Planner(connection, answer_timeout_ms=60_000) as planner:
             assert isinstance(await planner.run(nothing, timeout_ms=60_000), Committed)
             with closing(sqlite3.connect(folder / "agent.epochfence")) as database, database:
-                for number in range(PARTITIONS):
+                for number in range(DEFAULT_PARTITIONS):
                     database.execute(f'UPDATE "decisions-{number}" SET "offset" = 1 + ? WHERE "offset" = 1', (gap,))
 
             async def follow() -> None:

@@ -19,12 +19,12 @@ from epochfence.engine.file.run import run_in_foreground
 from epochfence.errors import LogError, MisplacedError, UsageError
 from epochfence.log import choice
 from epochfence.log.file import paths, starting
-from epochfence.log.file.database import PARTITIONS, LogFile
-from epochfence.log.file.file_system_checks import file_system_of, is_mounted_alone, refuse_unfit
+from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
+from epochfence.log.file.file_system_checks import is_single_file_mount, read_file_system_type, validate_log_path
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import open_socket, path_of, reach, socket_path
+from epochfence.log.file.paths import call_with_socket_path, open_socket, resolve_log_path, socket_path
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import READY, processor_at, start_processor
+from epochfence.log.file.starting import READY, fetch_processor_pid, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings
 from tests.support.logs.file_log import address, end_processors, processors_of, proof_of, run
@@ -69,18 +69,18 @@ def test_many_programs_open_a_new_log_at_once(folder: Path) -> None:
 
 def test_a_forked_child_keeps_neither_the_lock_nor_the_processor(folder: Path) -> None:
     path = folder / "agent.epochfence"
-    lock = ProcessorLock.take(path)
+    lock = ProcessorLock.try_acquire(path)
     assert lock is not None
-    assert ProcessorLock.take(path) is None
+    assert ProcessorLock.try_acquire(path) is None
     ends, ended = os.pipe()
     child = os.fork()
     if child == 0:
         os.close(ended)
         os.read(ends, 1)
         os._exit(0)
-    lock.hand_over()  # as if this process had died
+    lock.close_descriptor()  # as if this process had died
     again: list[ProcessorLock | None] = []
-    until(lambda: again.append(ProcessorLock.take(path)) or again[-1], "the lock")  # the child is alive
+    until(lambda: again.append(ProcessorLock.try_acquire(path)) or again[-1], "the lock")  # the child is alive
     os.close(ended)
     os.waitpid(child, 0)
     os.close(ends)
@@ -110,22 +110,22 @@ def test_a_deep_folder_is_reached_also_if_that_for_temporary_files_is_deep(
     path = folder / ("long" * 20) / ("long" * 20) / "agent.epochfence"
     path.parent.mkdir(parents=True)
     monkeypatch.setattr(tempfile, "tempdir", str(path.parent))
-    monkeypatch.setattr(paths, "_DESCRIPTORS", Path(descriptors))
+    monkeypatch.setattr(paths, "_PROC_FD_DIRECTORY", Path(descriptors))
     with open_socket() as listener, open_socket() as client:
-        reach(path, listener.bind)
+        call_with_socket_path(path, listener.bind)
         listener.listen()
-        reach(path, client.connect)
+        call_with_socket_path(path, client.connect)
     assert list(path.parent.iterdir()) == [socket_path(path)]
 
 
 def test_places_that_hold_no_log_are_refused_by_name(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(path: Path) -> str:
         with pytest.raises(UsageError) as raised:
-            refuse_unfit(path)
+            validate_log_path(path)
         return str(raised.value)
 
     path = folder / "agent.epochfence"
-    refuse_unfit(path)
+    validate_log_path(path)
     assert "there is no folder" in refused(folder / "missing" / "a")
     path.write_bytes(b"")
     os.link(path, folder / "other")
@@ -138,16 +138,16 @@ def test_places_that_hold_no_log_are_refused_by_name(folder: Path, monkeypatch: 
     mounts = folder / "mountinfo"
     place = f"{os.major(device)}:{os.minor(device)}"
     mounts.write_text(f"1 0 0:1 / /x rw - proc proc rw\n2 1 {place} / / rw shared:1 - nfs4 server:/ rw\n")
-    assert file_system_of(folder, mounts) == "nfs4"
-    monkeypatch.setattr("epochfence.log.file.file_system_checks.file_system_of", lambda folder: "nfs4")
+    assert read_file_system_type(folder, mounts) == "nfs4"
+    monkeypatch.setattr("epochfence.log.file.file_system_checks.read_file_system_type", lambda folder: "nfs4")
     assert "network file system (nfs4)" in refused(path)
-    monkeypatch.setattr("epochfence.log.file.file_system_checks.file_system_of", lambda folder: "virtiofs")
+    monkeypatch.setattr("epochfence.log.file.file_system_checks.read_file_system_type", lambda folder: "virtiofs")
     assert "named volume" in refused(path)
     mounts.write_text(f"2 1 {place} / {folder}/one\\040file rw shared:1 - ext4 /dev/x rw\n")
-    assert is_mounted_alone(folder / "one file", mounts)
-    assert not is_mounted_alone(folder, mounts)
+    assert is_single_file_mount(folder / "one file", mounts)
+    assert not is_single_file_mount(folder, mounts)
     with pytest.raises(UsageError, match="is a folder"):
-        path_of(f"file:{folder}")
+        resolve_log_path(f"file:{folder}")
 
 
 def test_a_folder_that_is_closed_to_this_user_is_named(folder: Path) -> None:
@@ -161,9 +161,9 @@ def test_a_folder_that_is_closed_to_this_user_is_named(folder: Path) -> None:
                 os.setuid(65534)  # root may look everywhere
             for path in (closed / "agent.epochfence", closed / "inner" / "agent.epochfence"):
                 with pytest.raises(UsageError, match="closed to this user"):
-                    path_of(f"file:{path}")
+                    resolve_log_path(f"file:{path}")
             with pytest.raises(UsageError, match="closed to this user"):
-                refuse_unfit(path)
+                validate_log_path(path)
             status = 0
         finally:
             os._exit(status)
@@ -323,12 +323,12 @@ def test_a_copy_of_a_log_in_use_is_whole(folder: Path) -> None:
 
 def decisions_in(database: sqlite3.Connection) -> int:
     """How many decisions a file holds."""
-    tables = (f'SELECT count(*) FROM "decisions-{partition}"' for partition in range(PARTITIONS))
+    tables = (f'SELECT count(*) FROM "decisions-{partition}"' for partition in range(DEFAULT_PARTITIONS))
     return sum(database.execute(table).fetchone()[0] for table in tables)
 
 
 def test_a_new_file_has_the_partitions_of_the_topics() -> None:
-    assert {load_topic_specs()[name].partitions for name in ("decisions", "tool-calls")} == {PARTITIONS}
+    assert {load_topic_specs()[name].partitions for name in ("decisions", "tool-calls")} == {DEFAULT_PARTITIONS}
 
 
 def test_the_processor_leaves_when_nobody_needs_it(folder: Path) -> None:
@@ -370,8 +370,8 @@ def test_a_processor_whose_client_ended_during_the_start_serves_the_next_one(
 ) -> None:
     path = folder / "agent.epochfence"
     monkeypatch.setattr(starting, "read_report", lambda pipe, timeout_s: READY)  # then it is closed, as by Ctrl-C
-    assert start_processor(path, ProcessorOptions.of(Settings()))
-    until(lambda: processor_at(path), "the processor")
+    assert start_processor(path, ProcessorOptions.from_settings(Settings()))
+    until(lambda: fetch_processor_pid(path), "the processor")
     end_processors(path)
     assert [one.name for one in folder.iterdir()] == ["agent.epochfence"]
 

@@ -13,7 +13,7 @@ import pytest
 from epochfence.clients import Committed, FileJournal, blocking
 from epochfence.clients.journal.file import JournalError
 from epochfence.errors import LogError
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.processes.verbs import environment, start_verb
 from tests.support.waiting import until
@@ -45,7 +45,7 @@ def between_calls(path):
         call("abc")
         yield call
         call("def")
-        os.kill(processor_at(path), signal.SIGKILL)
+        os.kill(fetch_processor_pid(path), signal.SIGKILL)
         call("abcdef")
     assert ran == list("abcdef")
     proof = proof_of(path)
@@ -62,9 +62,9 @@ def test_a_log_loses_nothing_when_sqlites_files_beside_it_are_deleted(path, endi
 
 def test_an_idle_processor_saves_a_deleted_write_ahead_log_too(path):
     with between_calls(path):
-        first = processor_at(path)
+        first = fetch_processor_pid(path)
         path.with_name(f"{path.name}-wal").unlink()
-        until(lambda: processor_at(path) not in (first, None), "another processor")
+        until(lambda: fetch_processor_pid(path) not in (first, None), "another processor")
 
 
 def test_a_client_refuses_a_log_that_has_lost_its_newest_decisions(path):
@@ -73,7 +73,7 @@ def test_a_client_refuses_a_log_that_has_lost_its_newest_decisions(path):
     end_processors(path)  # so the log itself is in the file
     with blocking.connect(f"file:{path}") as log, blocking.Planner(log) as planner:
         planner.open("book", call_id="lost")
-        processor = processor_at(path)
+        processor = fetch_processor_pid(path)
         os.kill(processor, signal.SIGSTOP)
         for ending in ("-wal", "-shm"):
             path.with_name(path.name + ending).unlink()
@@ -84,7 +84,7 @@ def test_a_client_refuses_a_log_that_has_lost_its_newest_decisions(path):
 
 def test_a_deleted_lock_does_not_let_two_processors_decide(path):
     with between_calls(path) as call:
-        first = processor_at(path)
+        first = fetch_processor_pid(path)
         os.kill(first, signal.SIGSTOP)  # so it notices nothing before the second one has started
         path.with_name(f"{path.name}-lock").unlink()
         second = start_verb("run", "--log", f"file:{path}")

@@ -23,7 +23,7 @@ from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.messages import DecisionRecord, Messages, Taken
+from epochfence.log.file.messages import AppendAck, DecisionRecord, MessageParser
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from tests.support.chaos.preloaded import compiled
@@ -145,7 +145,7 @@ def test_unsynced_decisions_of_a_killed_processor_are_synced_before_a_client_see
             async def noted(event: Event) -> Appended:
                 """What a client believes to be in the log is a promise too."""
                 place = await append(event)
-                said = messages.taken(Taken(0, place.partition, place.offset))
+                said = messages.encode_ack(AppendAck(0, place.partition, place.offset))
                 with (tmp_path / "notes").open("ab", buffering=0) as notes:
                     notes.write(struct.pack("=ccqq", b"p", b"f", 0, len(said)) + said)
                 return place
@@ -185,12 +185,12 @@ def cut_and_look(notes: list[Note], folder: Path) -> None:
 
 def refuse_loss(path: Path, said: list[bytes], where: str) -> None:
     """Raise AssertionError where the file lacks anything that the processor has said."""
-    arrived = Messages()
+    arrived = MessageParser()
     with LogFile(path) as log:
-        for message in arrived.of(b"".join(said)):
+        for message in arrived.feed(b"".join(said)):
             if isinstance(message, DecisionRecord):
-                rows = list(log.rows("decisions", message.partition, message.offset, message.offset + 1))
+                rows = list(log.read_rows("decisions", message.partition, message.offset, message.offset + 1))
                 assert rows == [message[1:]], where
-            elif isinstance(message, Taken):
-                ends = [log.end(topic, message.partition) for topic in ("tool-calls", "results")]
+            elif isinstance(message, AppendAck):
+                ends = [log.end_offset(topic, message.partition) for topic in ("tool-calls", "results")]
                 assert max(ends) > message.offset, where

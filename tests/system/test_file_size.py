@@ -12,7 +12,7 @@ import pytest
 from epochfence.clients import Planner, connect
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file import packs, records
-from epochfence.log.file.database import PARTITIONS, LogFile
+from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.operations.compaction import alone_with, compact
 from epochfence.protocol.admission import Parameters
@@ -79,33 +79,35 @@ def test_a_pack_gives_back_any_bytes(seed):
         ]
 
     inputs, decisions = [rows(), rows()], rows()
-    data = packs.packed(decisions, packs.loans_of(decisions, inputs))
+    data = packs.encode_pack(decisions, packs.find_backrefs(decisions, inputs))
     events = {(input, row[0]): row[3] for input, found in enumerate(inputs) for row in found}
-    assert list(packs.unpacked(packs.inflated(data), lambda loan: events[loan[:2]])) == decisions
+    assert list(packs.decode_pack(packs.decompress(data), lambda loan: events[loan[:2]])) == decisions
     for row in decisions:
-        assert list(packs.unpacked(packs.inflated(data), lambda loan: events[loan[:2]], only=row[0])) == [row]
+        assert list(packs.decode_pack(packs.decompress(data), lambda loan: events[loan[:2]], only_offset=row[0])) == [
+            row
+        ]
 
 
 @pytest.mark.parametrize("skipped", [1, 32])
 def test_packed_records_are_found_like_loose_ones(path, monkeypatch, skipped):
-    monkeypatch.setattr(records, "_PACKS_SKIPPED", skipped)
+    monkeypatch.setattr(records, "_SKIP_BATCH_SIZE", skipped)
     with FastLog(path, parameters=Parameters(rules_version=2)) as log:
         for number in range(20):
             log.calls([f"{number}/{one}" for one in range(10)], 2_000, 3_000)
 
     def answers():
         with LogFile(path) as file:
-            some = list(file.rows("tool-calls", 1, 0, 1 << 62))[3::11]
+            some = list(file.read_rows("tool-calls", 1, 0, 1 << 62))[3::11]
             return records_of(path), [
                 (
-                    list(file.of_key("decisions", 1, key)),
-                    list(file.of_keys("results", 1, 2, 40, [key, b"other"])),
-                    list(file.containing("decisions", 1, 0, 999, [value[500:520]])),
-                    list(file.containing("tool-calls", 1, 0, 999, [value[500:520]])),
-                    file.find("tool-calls", 1, 0, key, value),
-                    file.since("decisions", 1, time_ms),
-                    [list(file.rows("decisions", 1, one, one + 1)) for one in range(offset, offset + 30, 5)],
-                    list(file.rows("decisions", 1, offset, offset + 60)),
+                    list(file.read_newest_first("decisions", 1, key)),
+                    list(file.read_by_keys("results", 1, 2, 40, [key, b"other"])),
+                    list(file.read_containing("decisions", 1, 0, 999, [value[500:520]])),
+                    list(file.read_containing("tool-calls", 1, 0, 999, [value[500:520]])),
+                    file.find_offset("tool-calls", 1, 0, key, value),
+                    file.find_offset_by_time("decisions", 1, time_ms),
+                    [list(file.read_rows("decisions", 1, one, one + 1)) for one in range(offset, offset + 30, 5)],
+                    list(file.read_rows("decisions", 1, offset, offset + 60)),
                 )
                 for offset, time_ms, key, value in some
             ]
@@ -141,7 +143,7 @@ def test_a_file_of_the_released_version_is_migrated(path, tmp_path):
     assert old("-c", OLD_AGENT, address(tmp_path)).returncode == 0
     end_processors(path)
     before, size = records_of(path), path.stat().st_size
-    assert sum(len(before["decisions", number]) for number in range(PARTITIONS)) == 160
+    assert sum(len(before["decisions", number]) for number in range(DEFAULT_PARTITIONS)) == 160
     with closing(sqlite3.connect(path)) as old_reader:
         assert run_verb("compact", "--log", address(tmp_path)).returncode == 0
         with pytest.raises(sqlite3.OperationalError, match="no such column"):
@@ -165,7 +167,7 @@ def test_a_file_of_the_released_version_is_migrated(path, tmp_path):
     [({}, (Verdict.REJECT, Reason.DUPLICATE)), ({"retention_ms": DAY_MS}, (Verdict.OPEN, Reason.NONE))],
 )
 def test_a_file_remembers_a_call_unless_a_retention_is_set(path, setting, decided):
-    with FastLog(path, 400, ProcessorOptions.of(load_settings(**setting)).parameters) as log:
+    with FastLog(path, 400, ProcessorOptions.from_settings(load_settings(**setting)).parameters) as log:
         log.calls(["payment"])
         log.now_ms += 400 * DAY_MS
         log.calls([str(number) for number in range(20)])

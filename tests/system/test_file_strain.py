@@ -17,8 +17,8 @@ from epochfence.clients.connections.file import FileConnection
 from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file import server
 from epochfence.engine.file.run import run_in_foreground
-from epochfence.log.file.paths import open_socket, reach
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.paths import call_with_socket_path, open_socket
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings
 from tests.support.chaos.preloaded import compiled
@@ -152,12 +152,12 @@ def served(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def test_the_processor_closes_a_connection_with_another_protocol(served: Path) -> None:
     with open_socket() as stranger:
-        reach(served, stranger.connect)
+        call_with_socket_path(served, stranger.connect)
         stranger.settimeout(60)
         assert b"decisions" in stranger.recv(65536)
         stranger.sendall(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n" * 10)
         assert stranger.recv(65536) == b""
-    assert processor_at(served) == os.getpid()
+    assert fetch_processor_pid(served) == os.getpid()
 
 
 def test_a_client_that_was_too_slow_misses_nothing(served: Path) -> None:

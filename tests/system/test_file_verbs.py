@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.log.file.database import PARTITIONS
+from epochfence.log.file.database import DEFAULT_PARTITIONS
 from tests.support.logs.file_log import address, end_processors
 from tests.support.markdown import blocks
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
@@ -135,7 +135,7 @@ def test_a_damaged_table_is_refused_and_repaired(folder: Path) -> None:
     verb(folder, "send", stdin=CALL + CALL.replace('"7"', '"8"'))
     end_processors(path)
     with closing(sqlite3.connect(path)) as database, database:
-        for number in range(PARTITIONS):
+        for number in range(DEFAULT_PARTITIONS):
             database.execute(f"UPDATE \"epoch-table-{number}\" SET value = x'00' WHERE \"key\" IN (x'37', x'38')")
     refused = run_verb("send", "--log", address(folder), stdin=LATE.encode())
     assert refused.returncode == 4

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
-from epochfence.log.running_hash import START, RunningChain
+from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result
 from epochfence.protocol.partition import Partition
@@ -74,7 +74,7 @@ class Recorder:
             partition_count,
         )
         self._partition = Partition(self.parameters)
-        self._chain, self._closed = RunningChain(START), MemoryTable()
+        self._chain, self._closed = RunningChain(INITIAL_CHAIN), MemoryTable()
         self._task = self._taken_over([0] * len(INPUT_TOPICS))
         self._ends = dict.fromkeys(INPUT_TOPICS, 0)
         self._now_ms = START_MS
@@ -89,10 +89,10 @@ class Recorder:
 
     # ---- Sink
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._values.append((key, value))
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         self._table.append((key, value))
 
     # ---- what arrives

@@ -26,7 +26,7 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_ids import for_business_key
 from epochfence.clients.ledgers import to_stored_name
 from epochfence.errors import UsageError
-from epochfence.log.file.paths import is_file
+from epochfence.log.file.paths import is_file_address
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
@@ -156,7 +156,7 @@ def _open_log(log: Archive | None, connection: Settings | str | None) -> Archive
         return log
     if not isinstance(connection, str):
         return open_cluster(connection)
-    if is_file(connection):
+    if is_file_address(connection):
         return open_cluster(load_settings(log=connection))
     return open_cluster(load_settings(bootstrap_servers=connection))
 

@@ -16,19 +16,19 @@ from typing import Final, NamedTuple, Protocol
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.audit.verify_findings import ChainHead
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note
+from epochfence.log.file.archived import ARCHIVE_DIRECTORY_KEY, archived_checkpoint_key
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicFacts
-from epochfence.log.kafka.archive_location import noted_folder
-from epochfence.log.kafka.extra_partitions import StrayRecords, stray_records
+from epochfence.log.kafka.archive_location import fetch_archive_directory
+from epochfence.log.kafka.extra_partitions import StrayRecords, find_stray_records
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.sealed_range import SealedRange
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
@@ -90,7 +90,7 @@ class ClusterSource:
         self._settings = settings
         self._bootstrap = bootstrap
         self.prefix = settings.topic_prefix
-        self.facts = topic_facts(self._admin, self._reader_config, settings.topic_prefix)
+        self.facts = fetch_topic_metadata(self._admin, self._reader_config, settings.topic_prefix)
         self.partitions: Mapping[int, Extent] = default_extents(self.facts)
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 
@@ -103,7 +103,7 @@ class ClusterSource:
 
     def fetch_stray_records(self) -> list[StrayRecords]:
         """Return the non-empty input partitions that were added after the partition count was pinned."""
-        return stray_records(self._admin, self.facts)
+        return find_stray_records(self._admin, self.facts)
 
     @property
     def archive_directory(self) -> Path | None:
@@ -113,7 +113,7 @@ class ClusterSource:
         )
         if not is_truncated:
             return None
-        return noted_folder(self._admin, self._reader_config, self.facts)
+        return fetch_archive_directory(self._admin, self._reader_config, self.facts)
 
 
 class FileSource:
@@ -123,17 +123,17 @@ class FileSource:
         """Raises UsageError if `path` has no log with this prefix, LogError if the log is corrupt."""
         self.path = path
         self._log = LogFile(path, prefix=prefix)
-        self.prefix, self.facts = self._log.prefix, self._log.facts
+        self.prefix, self.facts = self._log.prefix, self._log.topic_metadata
         self.lookup: SchemaLookup = FileSchemaLookup(path)
         self.partitions: Mapping[int, Extent] = {
             partition: self._read_extent(partition) for partition in default_extents(self.facts)
         }
-        directory = self._log.noted(FOLDER_NOTE)
+        directory = self._log.get_metadata(ARCHIVE_DIRECTORY_KEY)
         self.archive_directory = None if directory is None else Path(directory)
         """Where `epochfence archive` moved the old records, or None."""
 
     def _read_extent(self, partition: int) -> Extent:
-        checkpoint_hex = self._log.noted(checkpoint_note(partition))
+        checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
         return Extent(
             None if checkpoint_hex is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(checkpoint_hex))
         )
@@ -144,8 +144,8 @@ class FileSource:
 
 def open_source_log(settings: Settings, address: str, should_stop: Callable[[], bool] = lambda: False) -> Archive:
     """Open the log file or cluster at `address`, without its archived records."""
-    if is_file(address):
-        return FileSource(path_of(address), settings.topic_prefix)
+    if is_file_address(address):
+        return FileSource(resolve_log_path(address), settings.topic_prefix)
     return ClusterSource(settings, address, should_stop)
 
 
@@ -317,9 +317,9 @@ def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[
             )
         previous_seq = decision.seq
         yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
-    if sealed.cut_off is not None:
+    if sealed.cut_off_seq is not None:
         raise LogError(
-            f"{topic}[{partition}]: seq {sealed.cut_off} is missing, and nothing after it counts: the log is not "
+            f"{topic}[{partition}]: seq {sealed.cut_off_seq} is missing, and nothing after it counts: the log is not "
             "whole. `epochfence audit verify` lists all faults"
         )
     if None not in (previous_seq, expected_seqs.last) and previous_seq != expected_seqs.last:

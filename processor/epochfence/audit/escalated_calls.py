@@ -41,7 +41,7 @@ class DecisionTailer:
         topic = self._log.facts.decisions_topic
         for partition, position in self.positions.items():
             history = self._log.partition(partition)
-            end = history.stable_end(topic) if isinstance(history, LiveHistory) else history.bounds(topic)[1]
+            end = history.fetch_stable_offset(topic) if isinstance(history, LiveHistory) else history.bounds(topic)[1]
             if position < end:
                 for decided in read_decisions_in(self._log, partition, Bounds(position, end)):
                     yield decided.decision
@@ -164,7 +164,7 @@ def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRec
     if not log.partitions[partition].has_table:
         return
     if isinstance(history, SearchableHistory):
-        records = history.unfinished()
+        records = history.read_unfinished()
     else:
         records = history.read(topic, *history.bounds(topic))
     for record in (record for record in records if not is_ledger_row(record.key or b"")):

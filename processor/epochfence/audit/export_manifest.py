@@ -15,7 +15,7 @@ from epochfence.audit.archive import Extent
 from epochfence.audit.verify_findings import ChainHead
 from epochfence.errors import UsageError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.running_hash import START
+from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
 from epochfence.protocol.vocabulary import RULES_VERSION
@@ -170,7 +170,7 @@ def is_valid_checkpoint(checkpoint: Checkpoint, topic_metadata: TopicFacts) -> b
     return (
         tuple(position.topic for position in checkpoint.inputs) == topic_metadata.input_topics
         and min(seq_and_offsets) >= 0
-        and all(len(digest) == len(START.decisions) for digest in checkpoint.chain)
+        and all(len(digest) == len(INITIAL_CHAIN.decisions) for digest in checkpoint.chain)
     )
 
 

@@ -24,7 +24,7 @@ from epochfence.audit.export_manifest import MANIFEST_FILE_NAME, ExportedFile, r
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
-from epochfence.log.file.paths import address_of, default_path
+from epochfence.log.file.paths import default_log_path, to_file_address
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.topics import SCHEMAS
@@ -284,7 +284,7 @@ class _ArchivedHistory:
         *_, (_, last) = self._archive.iter_segments()
         return Bounds(self.find_earliest_offset(topic), last.partition(self._partition).bounds(topic).high_watermark)
 
-    def offset_at(self, topic: str, timestamp_ms: int) -> int:
+    def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
         """Return the offset of the first record at or after `timestamp_ms`."""
         for _, segment in reversed(list(self._archive.iter_segments())):
             history = segment.partition(self._partition)
@@ -375,7 +375,7 @@ class _JoinedHistory(Generic[LiveHistoryT]):
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         return self._read_joined(topic, start, end, lambda offset: self._live.read(topic, offset, end))
 
-    def offset_at(self, topic: str, timestamp_ms: int) -> int:
+    def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
         live_bounds = self._live.bounds(topic)
         live_offset = self._live.find_offset_by_time(topic, timestamp_ms)
         earliest = self._extend_bounds(topic, live_bounds).earliest
@@ -388,8 +388,8 @@ class _JoinedHistory(Generic[LiveHistoryT]):
 
 
 class _JoinedKafkaHistory(_JoinedHistory[KafkaHistory]):
-    def stable_end(self, topic: str) -> int:
-        return self._live.stable_end(topic)
+    def fetch_stable_offset(self, topic: str) -> int:
+        return self._live.fetch_stable_offset(topic)
 
 
 class _JoinedFileHistory(_JoinedHistory[FileHistory]):
@@ -401,7 +401,7 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
 
     def _read_archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """Prefer the records that the log file retained, because the archived copies may have been erased."""
-        retained_records = self._live.kept(topic, start, end)
+        retained_records = self._live.read_retained(topic, start, end)
         retained = next(retained_records, None)
         for record in super()._read_archived(topic, start, end):
             while retained is not None and retained.offset < record.offset:
@@ -414,14 +414,16 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
                 # The keys differ only for a ledger record whose name was erased in the archive.
                 yield mark_erased(retained, self._decoder)
 
-    def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        return self._read_joined(topic, start, end, lambda offset: self._live.with_keys(topic, offset, end, keys))
+    def read_by_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
+        return self._read_joined(topic, start, end, lambda offset: self._live.read_by_keys(topic, offset, end, keys))
 
-    def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
-        return self._read_joined(topic, start, end, lambda offset: self._live.containing(topic, offset, end, parts))
+    def read_containing(self, topic: str, start: int, end: int, substrings: Collection[bytes]) -> Iterator[LogRecord]:
+        return self._read_joined(
+            topic, start, end, lambda offset: self._live.read_containing(topic, offset, end, substrings)
+        )
 
-    def unfinished(self) -> Iterator[LogRecord]:
-        return self._live.unfinished()
+    def read_unfinished(self) -> Iterator[LogRecord]:
+        return self._live.read_unfinished()
 
 
 # ---- opening ----------------------------------------------------------------------------------------------------
@@ -455,10 +457,10 @@ def open_cluster(settings: Settings | None = None) -> Archive:
         settings = load_settings()
     address = settings.log or settings.bootstrap_servers
     if address is None:
-        path = default_path()
+        path = default_log_path()
         if not path.exists():
             raise UsageError("no log is named: set bootstrap_servers or log, or their EPOCHFENCE_… variables")
-        address = address_of(path)
+        address = to_file_address(path)
     return attach_archive(open_source_log(settings, address))
 
 

@@ -65,7 +65,7 @@ def fetch_offset_ranges(source_log: Archive, within: TimeRange = ALL_TIME) -> Of
     for (topic, partition), history in histories.items():
         start, end = fetch_offset_bounds(history, topic, within)
         if isinstance(history, LiveHistory):
-            end = min(end, history.stable_end(topic))
+            end = min(end, history.fetch_stable_offset(topic))
         ranges[topic, partition] = Bounds(min(start, end), end)
     return ranges
 

@@ -16,7 +16,7 @@ from epochfence.call_view import CallView
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.kafka.point_lookup import PointLookup
-from epochfence.log.snapshots import FoundSnapshot, listed_work
+from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
 from epochfence.protocol.conventions.relations import is_undo, success_seq_of
 from epochfence.protocol.decisions import Decision
 from epochfence.stories import State, Story
@@ -37,14 +37,14 @@ class SnapshotEscalations(NamedTuple):
 def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEscalations | None:
     """Return None if no snapshot lists all of the partition's unfinished calls. Raises ClusterError."""
     with closing(log.open_point_lookup()) as point_lookup:
-        latest = point_lookup.newest_snapshot(partition)
+        latest = point_lookup.fetch_newest_snapshot(partition)
         if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:
             return None
         # Also fetch the decision that carries the snapshot, because the caller resumes after it.
-        inclusive_snapshot = FoundSnapshot(
+        inclusive_snapshot = LocatedSnapshot(
             latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1), latest.offset
         )
-        open_work = listed_work(inclusive_snapshot, partial(point_lookup.decisions, partition))
+        open_work = fetch_snapshot_work(inclusive_snapshot, partial(point_lookup.fetch_decisions, partition))
         if open_work is None:
             return None
         result = SnapshotEscalations([], {}, latest.offset + 1)
@@ -78,7 +78,9 @@ def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[Comm
 def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[CommittedDecision]) -> list[Decision]:
     """Prepend the call's earlier decisions, back to the one that opened it."""
     earlier = (
-        [] if call_decisions[0].decision.call_seq == 1 else point_lookup.before(call_decisions[0], lambda _: False)
+        []
+        if call_decisions[0].decision.call_seq == 1
+        else point_lookup.fetch_earlier_decisions(call_decisions[0], lambda _: False)
     )
     return [committed.decision for committed in earlier + call_decisions]
 
@@ -90,7 +92,7 @@ def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo:
         return None
     partition = partition_of(undo.undoes.encode(), log.facts.partition_count)
     with suppress(EpochfenceError):
-        committed = point_lookup.decision(partition, seq)
+        committed = point_lookup.fetch_decision(partition, seq)
         if committed.decision.call_id == undo.undoes and committed.decision.incarnation is not None:
             target = build_summaries(
                 fetch_input_events(log, partition, _fetch_full_history(point_lookup, [committed]))

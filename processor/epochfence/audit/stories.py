@@ -173,7 +173,7 @@ def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_
     bounds = fetch_offset_bounds(history, topic, TimeRange(since_ms))
     decoder = OutputDecoder(log.lookup)
     if isinstance(history, SearchableHistory):
-        records = history.with_keys(topic, *bounds, keys)
+        records = history.read_by_keys(topic, *bounds, keys)
     else:
         records = iter(read_sealed(log, partition, bounds))
     for record in records:
@@ -231,7 +231,7 @@ def read_conversation(log: Archive, conversation: str, within: TimeRange) -> lis
         history = log.partition(partition)
         bounds = fetch_offset_bounds(history, topic, within)
         if isinstance(history, SearchableHistory):
-            records = history.containing(topic, *bounds, needles)
+            records = history.read_containing(topic, *bounds, needles)
         else:
             records = history.read(topic, *bounds)
         for record in records:

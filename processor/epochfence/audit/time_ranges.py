@@ -148,7 +148,7 @@ def fetch_offset_bounds(history: PartitionHistory, topic: str, within: TimeRange
     if within.until_ms is not None:
         stop = max(start, min(end, fetch_offset_for_time(history, topic, within.until_ms)))
         # Do not wait for an open transaction after the range: it may be the incident that the audit is about.
-        remaining = Bounds(stop, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
+        remaining = Bounds(stop, history.fetch_stable_offset(topic) if isinstance(history, LiveHistory) else end)
         for offset in _scan_out_of_order_offsets(
             history, topic, remaining, range(within.since_ms or 0, within.until_ms)
         ):
@@ -178,7 +178,7 @@ def _scan_out_of_order_offsets(
 def fetch_offset_for_time(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
     """Return the offset of the first record at or after a time, or the high watermark if there is none."""
     if isinstance(history, TimedHistory):
-        return history.offset_at(topic, timestamp_ms)
+        return history.find_offset_by_time(topic, timestamp_ms)
     earliest, end = history.bounds(topic)
     return next((r.offset for r in history.read(topic, earliest, end) if r.timestamp_ms >= timestamp_ms), end)
 

@@ -329,7 +329,7 @@ def _read_call_decisions(
         gap_detector.add(record)
         if record.key in keys:
             decisions.append((record, require_decision(logged_decision(record, decoder), topic, partition)))
-    gap_detector.finish(sealed.cut_off)
+    gap_detector.finish(sealed.cut_off_seq)
     return decisions, gap_detector.last_gap
 
 

@@ -60,7 +60,7 @@ from epochfence.audit.verify_snapshots import SnapshotChecker
 from epochfence.audit.verify_table import TableChecker
 from epochfence.audit.verify_undo_order import UndoCall, UndoCallCollector, find_duplicate_undos, find_premature_undos
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.log.archive_marks import is_of_archive
+from epochfence.log.archive_marks import is_archive_query
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
@@ -751,7 +751,7 @@ class _PartitionVerifier:
         return (
             UNTIL_ARCHIVED_MS in (parameters.retention_ms, previous.retention_ms)
             and parameters.max_body_bytes == previous.max_body_bytes
-            and all(logged.decision is not None and is_of_archive(logged.decision) for logged in transaction)
+            and all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
         )
 
     def _is_erased_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> bool:
@@ -785,7 +785,7 @@ class _PartitionVerifier:
         stream_time_ms: int,
     ) -> None:
         """Compare the checkpoint's hash chain, stream time and position with the replayed values."""
-        computed = self._chain.next_head()
+        computed = self._chain.compute_next_head()
         chain_detail = f"it breaks in the transaction of seq {first_seq} to {self._partition.seq}"
 
         def report_mismatch(kind: FindingKind, detail: str, name: str, logged: object, expected: object) -> None:

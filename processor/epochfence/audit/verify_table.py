@@ -11,8 +11,8 @@ from dataclasses import fields
 from epochfence.audit.archive import Archive
 from epochfence.audit.verify_findings import find_first_difference
 from epochfence.audit.verify_on_disk import create_mapping
-from epochfence.log.archive_marks import is_taken_up
-from epochfence.log.interface import TABLE_MAX_BEHIND, PartitionHistory
+from epochfence.log.archive_marks import is_reconstructed
+from epochfence.log.interface import TABLE_MAX_LAG, PartitionHistory
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
@@ -31,7 +31,7 @@ def is_table_truncated(history: PartitionHistory, topic: str, end_offset: int, t
     The table had `table_seq` when it was read up to `end_offset`. A newer checkpoint since then means that the
     processor has merely moved on, and nothing was lost.
     """
-    if last_seq - table_seq < TABLE_MAX_BEHIND:
+    if last_seq - table_seq < TABLE_MAX_LAG:
         return False
     records = history.read(topic, end_offset, history.bounds(topic).high_watermark)
     return not any(record.key == CHECKPOINT_KEY for record in records)
@@ -121,7 +121,7 @@ class TableChecker:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True
         # Skip records that predate the replay, and ledgers that were rebuilt without their archived beginning.
-        if (replayed is None and record.seq <= base_seq) or is_taken_up(record):
+        if (replayed is None and record.seq <= base_seq) or is_reconstructed(record):
             return False
         if replayed is None:
             self._report(call_id, "the table has a call that the fold does not have", "call_id", call_id, None)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from epochfence.broker.docker import DockerBroker
 from epochfence.broker.local import LocalBroker
 from epochfence.errors import UsageError
-from epochfence.log.choice import NAME_ONE, refuse_without_user
+from epochfence.log.choice import SET_CLUSTER_HINT, require_sasl_user
 from epochfence.settings import Settings
 
 Progress = Callable[[str], None]
@@ -45,7 +45,7 @@ def provide_cluster(settings: Settings, progress: Progress) -> Iterator[Provided
                 "the local broker, which ran already" if was_running else "a local broker, started for this run"
             )
             try:
-                refuse_without_user(settings, running)
+                require_sasl_user(settings, running)
                 yield ProvidedCluster(running.bootstrap_servers, f"{description} (pid {running.pid})")
             finally:
                 if not was_running:
@@ -72,6 +72,6 @@ def _provide_container(local_problem: str, progress: Progress) -> Iterator[Provi
                 broker.stop()
             return
     raise UsageError(
-        f"there is no Kafka to run on. One of three is enough. A cluster: {NAME_ONE}. "
+        f"there is no Kafka to run on. One of three is enough. A cluster: {SET_CLUSTER_HINT}. "
         f"A local broker: {local_problem}. Docker: {docker_problem}."
     )

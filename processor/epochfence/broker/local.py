@@ -28,7 +28,13 @@ from epochfence.broker.process import POLL_INTERVAL_S, run_java_tool, spawn, ter
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.broker.security import BrokerSecurity
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.local_broker import LIBRDKAFKA_LOGGER, BrokerDirectory, BrokerState, RunningBroker, is_ours
+from epochfence.log.local_broker import (
+    LIBRDKAFKA_LOGGER,
+    BrokerDirectory,
+    BrokerState,
+    RunningBroker,
+    is_broker_process,
+)
 from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 
@@ -97,9 +103,9 @@ class LocalBroker:
             state = self._files.read_state()
             if state is None or state.pid is None or state.token is None:
                 return False
-            was_running = is_ours(state.pid, state.token)
+            was_running = is_broker_process(state.pid, state.token)
             terminate(state.pid, state.token, STOP_TIMEOUT_S)
-            if is_ours(state.pid, state.token):
+            if is_broker_process(state.pid, state.token):
                 raise ClusterError(f"the broker's process {state.pid} does not end, not even by SIGKILL")
             self._files.write_state(replace(state, pid=None, token=None))
             return was_running
@@ -110,7 +116,7 @@ class LocalBroker:
 
     def admin(self) -> AdminClient:
         """Return an admin client with full permissions on the running broker."""
-        return self._files.admin()
+        return self._files.open_admin()
 
     def missing(self) -> str | None:
         """Return which prerequisite is missing and how to install it, or None if the broker can start."""
@@ -171,10 +177,10 @@ class LocalBroker:
             terminate(pid, token, STOP_TIMEOUT_S)
             self._files.write_state(state)
             raise
-        return self._files.running(state, pid)
+        return self._files.to_running_broker(state, pid)
 
     def _wait_until_ready(self, timeout_s: float) -> None:
-        bootstrap_servers, options = self._files.own_access()
+        bootstrap_servers, options = self._files.read_superuser_config()
         wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_exited, options)
 
     def _repair_hanging_transactions(self, progress: Progress) -> None:
@@ -182,7 +188,7 @@ class LocalBroker:
         assert state is not None, "it was written before the process was started"
         kafka_python_config = {} if state.internal_port is None else self._security.read_superuser_config()
         kafka_python_config["bootstrap_servers"] = f"127.0.0.1:{state.port}"
-        bootstrap_servers, options = self._files.own_access()
+        bootstrap_servers, options = self._files.read_superuser_config()
         consumer_config = {"bootstrap.servers": bootstrap_servers, **options, "logger": LIBRDKAFKA_LOGGER}
         try:
             if count := write_lost_markers(self.admin(), consumer_config, kafka_python_config):

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.log.local_broker import is_ours
+from epochfence.log.local_broker import is_broker_process
 
 POLL_INTERVAL_S = 0.05
 
@@ -65,7 +65,7 @@ def terminate(pid: int, token: str, timeout_s: float) -> None:
             return
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline:
-            if not is_ours(pid, token):
+            if not is_broker_process(pid, token):
                 return
             time.sleep(POLL_INTERVAL_S)
 
@@ -78,7 +78,7 @@ def _signal_if_broker(pid: int, token: str, signum: signal.Signals) -> bool:
     """
     # pidfds exist only on Linux.
     if not hasattr(os, "pidfd_open"):
-        if not is_ours(pid, token):
+        if not is_broker_process(pid, token):
             return False
         with suppress(ProcessLookupError):
             os.kill(pid, signum)
@@ -88,7 +88,7 @@ def _signal_if_broker(pid: int, token: str, signum: signal.Signals) -> bool:
     except OSError:
         return False
     try:
-        if not is_ours(pid, token):
+        if not is_broker_process(pid, token):
             return False
         with suppress(ProcessLookupError):
             signal.pidfd_send_signal(pidfd, signum)

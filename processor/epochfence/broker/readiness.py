@@ -9,7 +9,7 @@ from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER
 
 POLL_INTERVAL_S = 0.05
@@ -72,7 +72,7 @@ def _can_init_transactions(producer: Producer) -> bool:
 
 def _can_describe_group(admin: AdminClient) -> bool:
     try:
-        request_description(admin, _PROBE_ID, _REQUEST_TIMEOUT_S).result()
+        describe_group(admin, _PROBE_ID, _REQUEST_TIMEOUT_S).result()
     except KafkaException as error:
         # Only a coordinator can answer that the group does not exist.
         return bool(error.args[0].name() == "GROUP_ID_NOT_FOUND")

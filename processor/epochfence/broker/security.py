@@ -32,7 +32,7 @@ from confluent_kafka.admin import (
 from epochfence.broker.configuration import BROKER_NAME, SCRAM_MECHANISM, SUPERUSER, format_properties
 from epochfence.broker.process import run_java_tool
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.kafka.propagation import wait_until_known
+from epochfence.log.kafka.propagation import wait_until_propagated
 from epochfence.log.local_broker import CERTIFICATE, CLIENTS, KEYSTORE, KEYSTORE_PASSWORD
 from epochfence.system.files import replace_file
 
@@ -121,7 +121,7 @@ class BrokerSecurity:
         try:
             for future in admin.alter_user_scram_credentials(upsertions, request_timeout=_SCRAM_TIMEOUT_S).values():
                 future.result(_SCRAM_TIMEOUT_S + 1)
-            wait_until_known(lambda: passwords.keys() <= _fetch_users(admin))
+            wait_until_propagated(lambda: passwords.keys() <= _fetch_users(admin))
         except (KafkaException, TimeoutError) as error:
             raise ClusterError(f"the broker's users could not be set: {error}") from None
         for name, password in passwords.items():

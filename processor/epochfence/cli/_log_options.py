@@ -20,8 +20,8 @@ from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
-from epochfence.log.choice import options_of
-from epochfence.log.file.paths import is_file
+from epochfence.log.choice import format_log_options
+from epochfence.log.file.paths import is_file_address
 from epochfence.logger import configure_logs, configure_logs_later
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
@@ -83,12 +83,12 @@ def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     config_path = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)
-    location_options = options_of(settings, address)
+    location_options = format_log_options(settings, address)
     if not config_path.is_file():
         return location_options
     is_overridden = bootstrap_servers or prefix or any(map(os.environ.get, _LOG_LOCATION_VARIABLES))
     # The config may give a file log as a path relative to the working directory.
-    needs_location = is_overridden or is_file(address)
+    needs_location = is_overridden or is_file_address(address)
     config_option = f"--config {shell_word(str(config_path.absolute()))}"
     if needs_location:
         return f"{config_option} {location_options}"
@@ -117,7 +117,7 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     """Open the configured Kafka or file log, including any archived records."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    if is_file(address):
+    if is_file_address(address):
         configure_logs_later(logging.INFO, None)
     else:
         # librdkafka emits its own log messages, so setup cannot be deferred.

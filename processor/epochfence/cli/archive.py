@@ -17,7 +17,7 @@ from epochfence.cli._progress import show_progress
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.archive_file import FileArchiver, orders_to_processor
@@ -85,8 +85,8 @@ def archive(
         if apply:
             journals = [stack.enter_context(FileJournal(path)) for path in journal or ()]
         progress = stack.enter_context(show_progress())
-        if is_file(address):
-            path = path_of(address)
+        if is_file_address(address):
+            path = resolve_log_path(address)
             file_archiver = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
             stack.enter_context(closing(file_archiver))
             send_command = orders_to_processor(path, settings, file_archiver.parameters())
@@ -105,7 +105,10 @@ def archive(
         for open_journal in journals:
             open_journal.erase_bodies(result.before_ms)
     lines = [*_format_summary(result, directory, is_applied=apply, without_bodies=without_bodies)]
-    for line in (*lines, *_explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file(address))):
+    for line in (
+        *lines,
+        *_explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file_address(address)),
+    ):
         typer.echo(printable(line))
     is_partial = result.held_by or result.delayed or result.clock_step_ms > _HOUR_MS or (without_bodies and result.kept)
     raise typer.Exit(code=1 if is_partial else 0)

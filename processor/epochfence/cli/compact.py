@@ -6,7 +6,7 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations import compaction
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
@@ -24,8 +24,8 @@ def compact(bootstrap_servers: BootstrapServers = None, prefix: Prefix = None) -
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    if not is_file(address):
+    if not is_file_address(address):
         raise UsageError("this command is for a log in a file, and the log is a cluster: name a file with --log")
     with show_progress() as progress:
-        sizes = compaction.compact(path_of(address), settings.topic_prefix, progress)
-    typer.echo(printable(f"{path_of(address)} had {sizes.before:,} bytes, and has {sizes.after:,}"))
+        sizes = compaction.compact(resolve_log_path(address), settings.topic_prefix, progress)
+    typer.echo(printable(f"{resolve_log_path(address)} had {sizes.before:,} bytes, and has {sizes.after:,}"))

@@ -8,7 +8,7 @@ import typer
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.log.choice import find_log
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_cluster import ClusterImport
 from epochfence.operations.import_to_file import import_to_file, refuse_used_file
@@ -39,14 +39,14 @@ def import_command(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     cluster_import = None
-    if not is_file(address):
+    if not is_file_address(address):
         cluster_import = ClusterImport(settings, address)
     if cluster_import is None:
-        refuse_used_file(path_of(address))
+        refuse_used_file(resolve_log_path(address))
     with show_progress() as progress:
         source = ImportSource(directory, settings.topic_prefix, progress)
         if cluster_import is None:
-            import_to_file(source, path_of(address))
+            import_to_file(source, resolve_log_path(address))
         else:
             cluster_import.run(source)
     typer.echo(printable(f"imported {source.calls:,} calls into {address}. Do not use the old log again."))

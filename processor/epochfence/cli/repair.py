@@ -8,7 +8,7 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import LogError
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.repair import Plan, Repairer
 from epochfence.operations.repair_file import FileRepairer
 from epochfence.settings import load_settings
@@ -42,7 +42,9 @@ def repair(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     repairer: Repairer | FileRepairer
-    repairer = FileRepairer(settings, path_of(address)) if is_file(address) else Repairer(settings, address)
+    repairer = (
+        FileRepairer(settings, resolve_log_path(address)) if is_file_address(address) else Repairer(settings, address)
+    )
     if apply:
         _print_plans(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, applied=True)
         return

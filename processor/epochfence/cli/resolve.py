@@ -32,7 +32,7 @@ from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile
-from epochfence.log.file.paths import path_of
+from epochfence.log.file.paths import resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.call_names import find_call_id
 from epochfence.operations.call_selection import CallFilter
@@ -122,7 +122,7 @@ def resolve(
     configure_logs()
     if settings.log is not None:
         # Fail on a mistyped path now, because connecting would create an empty log there.
-        LogFile(path_of(settings.log)).close()
+        LogFile(resolve_log_path(settings.log)).close()
     request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
     if call_id is None:
         asyncio.run(resolve_many(settings, request, call_filter, reviewed, apply=apply))

@@ -14,8 +14,8 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.preflight import run_preflight
 from epochfence.engine.process.supervisor import StopFlag, build_worker_command, report_to_parent, supervise
-from epochfence.log.file.paths import is_file, path_of
-from epochfence.log.kafka.elections import despite_an_election
+from epochfence.log.file.paths import is_file_address, resolve_log_path
+from epochfence.log.kafka.elections import retry_during_election
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import spare_the_collector
@@ -69,14 +69,14 @@ def run(
     )
     address = find_log(settings)
     should_stop = StopFlag(is_child=is_child)
-    if is_file(address):
+    if is_file_address(address):
         from epochfence.engine.file.run import run_in_foreground
 
         spare_the_collector()
-        run_in_foreground(path_of(address), settings, _print_and_flush, should_stop)
+        run_in_foreground(resolve_log_path(address), settings, _print_and_flush, should_stop)
         return
     if worker is None:
-        despite_an_election(lambda: run_preflight(settings, address), settings, address)
+        retry_during_election(lambda: run_preflight(settings, address), settings, address)
         slots = [f"{settings.slot}-{index}" for index in range(workers)]
         worker_args = ["--slot", settings.slot, "--bootstrap-servers", address, "--prefix", settings.topic_prefix]
         if metrics_address is not None:

@@ -14,7 +14,7 @@ from epochfence.errors import UsageError
 from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics, compare_topics
 from epochfence.operations.acls import (
     apply_grants,
@@ -79,7 +79,7 @@ def apply(
     Prints any remaining differences and then exits with 1.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    requirements = TopicNeeds.of(settings)
+    requirements = TopicRequirements.from_settings(settings)
     admin, bootstrap = _connect(settings)
     consumer_config = reader_config(settings, bootstrap)
     changes = apply_topics(
@@ -90,7 +90,7 @@ def apply(
         partitions=partitions,
         replication=replication,
         fix_config=fix_config,
-        needs=requirements,
+        requirements=requirements,
     )
     for line in changes or ["nothing to do"]:
         typer.echo(printable(line))
@@ -100,9 +100,9 @@ def apply(
         settings.topic_prefix,
         partitions=partitions,
         replication=replication,
-        needs=requirements,
+        requirements=requirements,
     )
-    for line in (*map(str, comparison.differences), *comparison.notes()):
+    for line in (*map(str, comparison.differences), *comparison.format_warnings()):
         typer.echo(printable(line), err=True)
     raise typer.Exit(code=1 if comparison.differences else 0)
 
@@ -120,7 +120,7 @@ def check(
     Exits with 1 if there are differences. Settings that the cluster hides are ignored.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    requirements = TopicNeeds.of(settings)
+    requirements = TopicRequirements.from_settings(settings)
     admin, bootstrap = _connect(settings)
     comparison = compare_topics(
         admin,
@@ -128,9 +128,9 @@ def check(
         settings.topic_prefix,
         partitions=partitions,
         replication=replication,
-        needs=requirements,
+        requirements=requirements,
     )
-    for note in comparison.notes():
+    for note in comparison.format_warnings():
         typer.echo(printable(note), err=True)
     differences = comparison.differences
     for difference in differences:

@@ -19,15 +19,15 @@ from confluent_kafka.serialization import Deserializer, SerializationContext, Se
 
 from epochfence.errors import LogError
 from epochfence.log.choice import find_cluster
-from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import CommittedRecord, look_back_from
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
+from epochfence.log.interface import CommittedRecord, get_lookback_offset
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import plain_consumer_config, sender_config
-from epochfence.log.kafka.reader import Fetched, committed_record
+from epochfence.log.kafka.options import sender_config, user_consumer_config
+from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import read_topic_facts
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
+from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.admission import Parameters, fault
 from epochfence.protocol.decisions import Decision
@@ -60,7 +60,7 @@ def producer_config(settings: Settings | None = None) -> dict[str, Any]:
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
     settings = settings or load_settings()
-    return _with_default_logging(plain_consumer_config(settings, find_cluster(settings), group_id))
+    return _with_default_logging(user_consumer_config(settings, find_cluster(settings), group_id))
 
 
 def _with_default_logging(config: dict[str, Any]) -> dict[str, Any]:
@@ -77,7 +77,7 @@ class Partitioner:
 
     def __init__(self, settings: Settings | None = None) -> None:
         settings = settings or load_settings()
-        self.partition_count = read_topic_facts(settings, find_cluster(settings)).partition_count
+        self.partition_count = connect_and_fetch_metadata(settings, find_cluster(settings)).partition_count
 
     def __call__(self, call_id: str) -> int:
         """The partition of all records of this call."""
@@ -192,7 +192,7 @@ class SealedConsumer:
         self._consumer = consumer
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
-        self._seals: dict[int, SealedRecords] = {}
+        self._seals: dict[int, SealFilter] = {}
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
         self._synced_partitions: set[int] = set()
@@ -253,7 +253,9 @@ class SealedConsumer:
             if tp.offset <= self._next_offsets.get(partition, 0):
                 continue
             if partition in self._seals:
-                self._next_offsets |= self._seals[partition].of(Fetched([], {partition: tp.offset}, set())).next_offsets
+                self._next_offsets |= (
+                    self._seals[partition].add_batch(FetchedBatch([], {partition: tp.offset}, set())).resume_offsets
+                )
             else:
                 # Raises if the consumer has also skipped archived decisions.
                 self._find_start(partition, tp.offset)
@@ -276,7 +278,7 @@ class SealedConsumer:
             if error.code() == KafkaError._PARTITION_EOF:
                 return []
             raise KafkaException(error)
-        record = committed_record(message)
+        record = to_committed_record(message)
         partition = record.partition
         self._first_offsets.setdefault(partition, record.offset)
         try:
@@ -296,8 +298,8 @@ class SealedConsumer:
                 self._consumer.seek(TopicPartition(self._topic, partition, seek_offset))
                 return []
         sealed = [
-            decision_of(self._topic, sealed_record, self._decoder)
-            for sealed_record in self._seals[partition].take(record)
+            decode_committed(self._topic, sealed_record, self._decoder)
+            for sealed_record in self._seals[partition].add(record)
         ]
         self._synced_partitions.add(partition)
         if sealed:
@@ -307,18 +309,18 @@ class SealedConsumer:
     def _init_partition(self, partition: int) -> int:
         """Return the offset to seek to: early enough to read the checkpoint before the first decision to deliver."""
         start, earliest = self._find_start(partition, self._first_offsets[partition])
-        self._seals[partition] = SealedRecords(self._topic, self._decoder, {partition: start})
-        return look_back_from(max(start, earliest), earliest)
+        self._seals[partition] = SealFilter(self._topic, self._decoder, {partition: start})
+        return get_lookback_offset(max(start, earliest), earliest)
 
     def _find_start(self, partition: int, first_offset: int) -> tuple[int, int]:
         """Return (the group's next offset, the low watermark). Raises LogError if that offset is out of range."""
         tp = TopicPartition(self._topic, partition)
         start = self._next_offsets.get(partition)
         if start is None:
-            start = self._consumer.committed([tp], ANSWER_TIMEOUT_S)[0].offset
+            start = self._consumer.committed([tp], RESPONSE_TIMEOUT_S)[0].offset
         if start < 0:
             start = first_offset
-        earliest, end = self._consumer.get_watermark_offsets(tp, ANSWER_TIMEOUT_S)
+        earliest, end = self._consumer.get_watermark_offsets(tp, RESPONSE_TIMEOUT_S)
         # Allow one deleted offset: the one after a checkpoint holds only a commit marker.
         if not earliest - 1 <= start <= end:
             raise LogError(

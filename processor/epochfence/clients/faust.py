@@ -38,14 +38,14 @@ from confluent_kafka.admin import AdminClient
 from epochfence.clients.faust_batches import OpenBatches
 from epochfence.clients.faust_progress import PartitionProgress
 from epochfence.errors import ClusterError, UsageError, extra
-from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import CommittedRecord, look_back_from
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
+from epochfence.log.interface import CommittedRecord, get_lookback_offset
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.input_topics import sender_partition_count
+from epochfence.log.kafka.input_topics import fetch_sender_partition_count
 from epochfence.log.kafka.options import CONNECT_TIMEOUT_MS, REQUEST_TIMEOUT_MS
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.sealed_records import lost_decisions
+from epochfence.log.sealed_records import lost_decisions_error
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
@@ -162,12 +162,14 @@ class _FencedTopic(faust.Topic):
         topic = self.get_topic_name()
         # Hold a reference until the response arrives: an admin client closes when it is garbage-collected.
         admin = self._open_admin()
-        futures = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)
+        futures = admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
             raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
-        description = wait(f"describe {topic}", futures[topic], to_describe(topic))
+        description = wait_for_response(f"describe {topic}", futures[topic], format_describe_acl(topic))
         counts = [len(description.partitions)]
-        self._partition_count = sender_partition_count(self.settings, self._get_bootstrap_servers(), admin, counts)
+        self._partition_count = fetch_sender_partition_count(
+            self.settings, self._get_bootstrap_servers(), admin, counts
+        )
 
     def _get_bootstrap_servers(self) -> str:
         transport: Any = self.app.transport
@@ -251,7 +253,9 @@ class DecisionsTopic(_FencedTopic):
             raise UsageError(f"the app's consumer was replaced, and could read uncommitted records of {self}")
         timestamp_ms = round(message.timestamp * 1000)
         record = CommittedRecord(message.partition, message.offset, timestamp_ms, message.key, message.value)
-        committed = await self._decode_with_schema(message, lambda decoder: decision_of(message.topic, record, decoder))
+        committed = await self._decode_with_schema(
+            message, lambda decoder: decode_committed(message.topic, record, decoder)
+        )
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> Glance:
@@ -414,7 +418,7 @@ class _CommittedConsumer(driver.Consumer):
                 start = await self.position(tp) or 0
             progress = self._progress[tp] = PartitionProgress(start)
         progress.rewind()
-        await super().seek_wait({tp: look_back_from(progress.position, earliest)})
+        await super().seek_wait({tp: get_lookback_offset(progress.position, earliest)})
 
     async def seek(self, partition: Any, offset: int) -> None:
         """Seek, without reporting the skipped decisions as missing."""
@@ -463,7 +467,7 @@ class _CommittedConsumer(driver.Consumer):
                 header = None
             progress.add(record, header)
             if progress.missing_seq is not None:
-                raise lost_decisions(tp.topic, tp.partition, progress.missing_seq)
+                raise lost_decisions_error(tp.topic, tp.partition, progress.missing_seq)
 
     def _to_message(self, tp: Any, record: Any) -> Any:
         if tp in self._progress:

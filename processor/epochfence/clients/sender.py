@@ -16,8 +16,8 @@ from confluent_kafka import KafkaError, KafkaException, Message
 from epochfence.clients.connections.interface import Acknowledged as Acknowledged
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import is_file, path_of
-from epochfence.log.kafka.input_topics import InputTopics, Outgoing
+from epochfence.log.file.paths import is_file_address, resolve_log_path
+from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.protocol.admission import Parameters, fault
@@ -45,7 +45,7 @@ class _NumberedRecord(NamedTuple):
     """An encoded event and the caller's correlation number for it."""
 
     number: int
-    record: Outgoing
+    record: OutgoingRecord
 
 
 @dataclass(slots=True)
@@ -107,9 +107,9 @@ class Sender:
         Raises without sending: UsageError if the event is too large or write access is denied, EncodeError if a value
         cannot be encoded, and ClusterError if the producer has failed.
         """
-        if not self._topics.is_writable(type(event)):
-            self._topics.require_right_to_write(type(event))
-        outgoing = _NumberedRecord(request_id, self._topics.outgoing(event))
+        if not self._topics.is_write_verified(type(event)):
+            self._topics.require_write_access(type(event))
+        outgoing = _NumberedRecord(request_id, self._topics.build_record(event))
         outbox = self._outboxes.get(outgoing.record.key)
         if outbox is not None and (outbox.waiting or outbox.topic != outgoing.record.topic):
             self._enqueue(outbox, outgoing)
@@ -176,7 +176,7 @@ class Sender:
         except BufferError:
             return False
         except KafkaException as error:
-            raise self._topics.error(outgoing.record, error.args[0]) from None
+            raise self._topics.translate_delivery_error(outgoing.record, error.args[0]) from None
         self._outboxes.setdefault(key, _CallOutbox(topic)).in_flight += 1
         return True
 
@@ -186,7 +186,7 @@ class Sender:
         outbox = self._outboxes[record.key]
         outbox.in_flight -= 1
         if error is not None:
-            self._on_failure(number, self._topics.error(record, error))
+            self._on_failure(number, self._topics.translate_delivery_error(record, error))
             self._fail_waiting(outbox)
         else:
             offset = None if message is None else message.offset()
@@ -225,8 +225,8 @@ class JsonLinesSender:
         self._on_ack = on_ack
         self._on_warning = on_warning
         self._parameters = Parameters(settings.retention_ms, settings.max_body_bytes)
-        if is_file(bootstrap):
-            self._parameters = ProcessorOptions.of(settings).parameters
+        if is_file_address(bootstrap):
+            self._parameters = ProcessorOptions.from_settings(settings).parameters
         self._sender = self._create_sender(settings, bootstrap)
         self._failure: tuple[int, EpochfenceError] | None = None
         self._lines_read = 0
@@ -234,11 +234,11 @@ class JsonLinesSender:
         """Topic -> number of acknowledged events."""
 
     def _create_sender(self, settings: Settings, address: str) -> "Sender | FileSender":
-        if not is_file(address):
+        if not is_file_address(address):
             return Sender(settings, address, self._record_ack, self._record_failure)
         from epochfence.clients.connections.file_sender import FileSender
 
-        return FileSender(settings, path_of(address), self._record_ack, self._record_failure)
+        return FileSender(settings, resolve_log_path(address), self._record_ack, self._record_failure)
 
     def is_busy(self) -> bool:
         """Whether any events are still unacknowledged."""

@@ -19,7 +19,7 @@ from epochfence.demo.story import CALLS_BY_ID, SLOW_RESULT_DELAY_MS, TOOL, DemoC
 from epochfence.demo.world import ReservationState, SeatMap
 from epochfence.engine.kafka.consumer_errors import classify_fetch_error, is_end_of_partition
 from epochfence.errors import EpochfenceError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error, translate_kafka_error
 from epochfence.log.kafka.options import open_client, reader_config, sender_config
 from epochfence.log.topics import topic_name
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
@@ -73,15 +73,15 @@ class Participant:
         self._producer.produce(
             topic_name(self._prefix, topic), key=event.call_id, value=encode_event(event), on_delivery=on_delivery
         )
-        self._producer.flush(ANSWER_TIMEOUT_S)
+        self._producer.flush(RESPONSE_TIMEOUT_S)
         report = delivery_reports[0] if delivery_reports else None
         if isinstance(report, DemoRecordPosition):
             return report
         operation = f"write to {topic_name(self._prefix, topic)}"
         raise (
-            as_person_reads(operation, report)
+            translate_kafka_error(operation, report)
             if report is not None
-            else no_answer(operation, "it was not acknowledged")
+            else no_response_error(operation, "it was not acknowledged")
         )
 
     def start(self) -> None:

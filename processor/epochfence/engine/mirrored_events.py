@@ -69,4 +69,4 @@ def _sample_replies(
 
 def _fetch_readable_bounds(history: PartitionHistory, topic: str) -> Bounds:
     start, end = history.bounds(topic)
-    return Bounds(start, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
+    return Bounds(start, history.fetch_stable_offset(topic) if isinstance(history, LiveHistory) else end)

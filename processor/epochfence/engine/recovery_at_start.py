@@ -30,9 +30,9 @@ from epochfence.engine.table_topic import (
 )
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
-from epochfence.log.archive_marks import TIMEOUTS, stated_cuts
-from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts, further_back
-from epochfence.log.running_hash import START, RunningChain
+from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
+from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -153,7 +153,7 @@ class Recovery:
 
         The search widens until it includes the previous checkpoint, because a run that does not continue it is void.
         """
-        for start in further_back(bounds):
+        for start in iter_search_starts(bounds):
             seal: Seal[LogRecord] = Seal()
             last_record, sealed_runs, missing_seq = None, 0, None
             for record in self._history.read(self._topic_metadata.decisions_topic, start, bounds.high_watermark):
@@ -218,7 +218,7 @@ class Recovery:
         Raises LogError if the decisions directly after `base` were deleted.
         """
         base_seq, first_seq = 0 if base is None else base.seq, None
-        for start in [bounds.earliest] if base is None else further_back(bounds):
+        for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
             runs, first_seq = self._read_sealed_runs(start, bounds), None
             for run in runs:
                 first, last = run[0].decision, run[-1].decision
@@ -338,7 +338,7 @@ class Recovery:
         if cut is not None and (runs := self._find_runs_after(cut, bounds)) is not None:
             state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryTable()))
             return self._roll_forward(state_at_cut, table.collect_records(), runs, last, cut)
-        state = TaskState(Partition(self._parameters), RunningChain(START), [0] * len(INPUT_TOPICS))
+        state = TaskState(Partition(self._parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         return self._roll_forward(state, table.collect_records(), self._find_runs_after(None, bounds) or iter(()), last)
 
     def _find_archive_cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
@@ -349,7 +349,9 @@ class Recovery:
         if first is None:
             return None
         min_seq = self._decode_or_raise(first, self._output_decoder.glance).seq - 1
-        cuts = stated_cuts(self._history, self._topic_metadata, self._decoders[TIMEOUTS], self._output_decoder)
+        cuts = read_cut_checkpoints(
+            self._history, self._topic_metadata, self._decoders[TIMEOUTS_INDEX], self._output_decoder
+        )
         return min((cut for cut in cuts if min_seq <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
 
     def _build_state(self, checkpoint: Checkpoint, table: LoadedTable) -> TaskState:

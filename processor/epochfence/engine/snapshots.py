@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from epochfence.log.interface import Bounds, PartitionHistory, TimedHistory
 from epochfence.log.sealed_range import SealedRange
-from epochfence.log.snapshots import newest_snapshot
+from epochfence.log.snapshots import find_newest_snapshot
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.records import CallRecord
@@ -146,7 +146,7 @@ def read_entries(
 
     restored: EntriesByIncarnation = {}
     # 1. The last snapshot, and the decisions after it.
-    newest = newest_snapshot(history, topic, decoder, Bounds(earliest, end))
+    newest = find_newest_snapshot(history, topic, decoder, Bounds(earliest, end))
     if newest is not None and newest.snapshot.seq <= until_seq:
         restored = _make_empty_entries(partial_entries) if newest.snapshot.read_from_seq == newest.snapshot.seq else {}
         restored |= {entry.incarnation: entry for entry in newest.snapshot.entries}
@@ -156,7 +156,7 @@ def read_entries(
     if remaining and isinstance(history, TimedHistory):
         since_ms = max(0, min(call.opened_at_ms for call in remaining) - _CLOCK_SKEW_MS)
         restored |= _make_empty_entries(remaining)
-        opened = _add_marks(restored, read_decisions(remaining, history.offset_at(topic, since_ms)))
+        opened = _add_marks(restored, read_decisions(remaining, history.find_offset_by_time(topic, since_ms)))
         remaining = [call for call in remaining if call.entry.incarnation not in opened]
     # 3. If clock skew made that seek miss a call's first decision, scan from the beginning.
     if remaining:

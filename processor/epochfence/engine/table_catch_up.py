@@ -12,7 +12,7 @@ from typing import Final
 from epochfence.engine.closed_calls_on_disk import write_to_store
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
-from epochfence.log.archive_marks import taken_up
+from epochfence.log.archive_marks import reconstruct_ledger_record
 from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -88,7 +88,7 @@ class TableReplayer:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
         table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
-        head = self._state.chain.next_head()
+        head = self._state.chain.compute_next_head()
         if partition.stream_time_ms != checkpoint.stream_time_ms:
             raise self._divergence_error(
                 last, f"its stream time is {checkpoint.stream_time_ms}, the fold's is {partition.stream_time_ms}"
@@ -131,7 +131,7 @@ class TableReplayer:
             return False
         if response.body is None or fold_input.event is None:
             return True
-        partition.take_up_ledger(taken_up(response, fold_input.event, logged.input))
+        partition.take_up_ledger(reconstruct_ledger_record(response, fold_input.event, logged.input))
         return False
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:

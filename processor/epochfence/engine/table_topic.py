@@ -16,7 +16,7 @@ from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
-from epochfence.log.interface import LogRecord, PartitionHistory, Rows, TopicFacts, further_back
+from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -140,7 +140,7 @@ class TableTopic:
     def is_up_to_date(self, last: Checkpoint) -> bool:
         """Whether the table's checkpoint is `last`, that of `decisions`. Reads only the end of the topic."""
         bounds = self._history.bounds(self._topic)
-        for start in further_back(bounds):
+        for start in iter_search_starts(bounds):
             records = self._history.read(self._topic, start, bounds.high_watermark)
             checkpoints = [record.value for record in records if record.key == CHECKPOINT_KEY]
             if checkpoints:
@@ -170,16 +170,16 @@ class TableTopic:
             raise self._invalid_record_error(error) from None
 
 
-def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[Rows]:
+def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[KeyValueBatch]:
     """Read rows in batches if the history supports that (only Kafka's does), otherwise one at a time."""
-    read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
+    read_rows: Callable[[str, int, int], Iterator[KeyValueBatch]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:
         return read_rows(topic, start, end)
     return map(_to_batch, history.read(topic, start, end))
 
 
-def _to_batch(record: LogRecord) -> Rows:
-    return Rows(record.offset, [(record.key or b"", record.value)])
+def _to_batch(record: LogRecord) -> KeyValueBatch:
+    return KeyValueBatch(record.offset, [(record.key or b"", record.value)])
 
 
 def _can_catch_up(base: Checkpoint, last: Checkpoint) -> bool:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from mypy_extensions import mypyc_attr
 
-from epochfence.log.interface import TABLE_MAX_BEHIND
+from epochfence.log.interface import TABLE_MAX_LAG
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
@@ -132,7 +132,7 @@ class TableFlushScheduler:
 
     def select_due(self, backlogs: Mapping[int, TableBacklog], transaction_decisions: int, now_s: float) -> set[int]:
         """Return the partitions to flush: all that reached a lag limit, or the closest if it is halfway there."""
-        max_lag = min(TABLE_MAX_BEHIND, max(_BASE_MAX_LAG, 4 * transaction_decisions))
+        max_lag = min(TABLE_MAX_LAG, max(_BASE_MAX_LAG, 4 * transaction_decisions))
         ratios = {
             partition: self._get_lag_ratio(partition, backlog, max_lag, now_s)
             for partition, backlog in backlogs.items()

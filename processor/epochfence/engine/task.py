@@ -33,7 +33,7 @@ from epochfence.engine.table_writing import (
 )
 from epochfence.engine.timeout_gate import TIMEOUTS_INDEX, TimeoutGate
 from epochfence.errors import ClusterError
-from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, decision_message_bytes
+from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, max_decision_bytes
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
@@ -300,7 +300,7 @@ class PartitionTask:
             value = self._encoder.value(self._held_body, tail)
             self._backlog_bytes += len(value)
             self._unsealed_bytes += len(value)
-            sink.decision(self.partition_id, self._held_key, value)
+            sink.write_decision(self.partition_id, self._held_key, value)
 
     def skip_deleted_inputs(self, input_index: int, to_offset: int, now_ms: int, sink: Sink) -> None:
         """Write a REPAIRED decision that skips an input's deleted records up to `to_offset` (exclusive).
@@ -340,7 +340,7 @@ class PartitionTask:
             rows = list(rows)
             self._store.stage(self._table_changes, rows)
         for key, value in rows:
-            sink.table(self.partition_id, key, value)
+            sink.write_table_row(self.partition_id, key, value)
         return len(changes)
 
     def _end_transaction(self, now_ms: int, sink: Sink) -> None:
@@ -358,7 +358,7 @@ class PartitionTask:
         if self._snapshots is not None:
             self._snapshots.index.forget(self._table_changes.forgotten)
             size = len(self._held_key) + len(self._held_body) + len(tail)
-            available_bytes = decision_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
+            available_bytes = max_decision_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
             snapshot = self._snapshots.build_header_if_due(checkpoint, self._unsealed_bytes + size, available_bytes)
         if snapshot is None:
             self._write_held(tail, sink)
@@ -366,7 +366,7 @@ class PartitionTask:
             assert isinstance(sink, SnapshotSink)
             value = self._encoder.value(self._held_body, tail)
             self._backlog_bytes += len(value)
-            sink.decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
+            sink.write_decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
         self._unsealed_bytes = 0
 
     def _build_checkpoint(self) -> Checkpoint:
@@ -381,7 +381,7 @@ class PartitionTask:
             stream_time_ms=partition.stream_time_ms,
             retention_ms=partition.parameters.retention_ms,
             max_body_bytes=partition.parameters.max_body_bytes,
-            chain=self._chain.next_head(),
+            chain=self._chain.compute_next_head(),
             continues=self._chain.head.decisions if partition.rules_version > 1 else None,
         )
 
@@ -417,7 +417,7 @@ class PartitionTask:
         has_decided = self.seq != self._committed_seq
         self._partition.undo()
         self._store.abort()
-        self._chain.undo()
+        self._chain.roll_back()
         self._next_offsets = list(self._committed_offsets)
         self._held_body = None
         self._pending_checkpoint = None

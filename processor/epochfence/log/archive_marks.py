@@ -23,13 +23,18 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS
 
-TIMEOUTS = INPUT_TOPICS.index("timeouts")
-KEY_LEDGERS = PREFIX + KEY_PREFIX
-CONVERSATION_LEDGERS = PREFIX + "conversation/"
+TIMEOUTS_INDEX = INPUT_TOPICS.index("timeouts")
+KEY_LEDGER_PREFIX = PREFIX + KEY_PREFIX
+CONVERSATION_LEDGER_PREFIX = PREFIX + "conversation/"
 ARCHIVE_MARK = b'{"archived":true}'
-_ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS, PREFIX + "queue/", CONVERSATION_LEDGERS + "~clients/")
-_CALL_ID = "~archive/"
-_CUT = "archive after:"
+_NEWEST_ONLY_PREFIXES = (
+    PREFIX + RESOURCE_PREFIX,
+    KEY_LEDGER_PREFIX,
+    PREFIX + "queue/",
+    CONVERSATION_LEDGER_PREFIX + "~clients/",
+)
+_QUERY_CALL_ID_PREFIX = "~archive/"
+_CUT_EVENT_ID_PREFIX = "archive after:"
 
 
 def needs_only_newest_entry(call_id: str) -> bool:
@@ -37,59 +42,61 @@ def needs_only_newest_entry(call_id: str) -> bool:
 
     Such ledgers can stay in use for years.
     """
-    return call_id.startswith(_ONLY_NEWEST)
+    return call_id.startswith(_NEWEST_ONLY_PREFIXES)
 
 
 def is_archive_mark(ledger_name: str, body: bytes) -> bool:
-    return body == ARCHIVE_MARK and (PREFIX + ledger_name).startswith(CONVERSATION_LEDGERS)
+    return body == ARCHIVE_MARK and (PREFIX + ledger_name).startswith(CONVERSATION_LEDGER_PREFIX)
 
 
-def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:
+def reconstruct_ledger_record(response: LedgerAnswer, event: Event, position: Input) -> CallRecord:
     """Rebuild a partly archived ledger's table record as it was just before the entry in `response`.
 
     The opening time is unknown and set to 0.
     """
-    record = cancelled(event, at, answer.previous_seq)
+    record = cancelled(event, position, response.previous_seq)
     record.call_id = key_in_table(event.call_id)
     record.opened_at_ms = 0
-    record.incarnation = answer.ledger.incarnation
-    record.live_epoch = answer.ledger.entries - 1
-    record.commit_seq = answer.previous_seq or None
+    record.incarnation = response.ledger.incarnation
+    record.live_epoch = response.ledger.entries - 1
+    record.commit_seq = response.previous_seq or None
     return record
 
 
-def is_taken_up(record: CallRecord) -> bool:
+def is_reconstructed(record: CallRecord) -> bool:
     """Return whether the record comes from `reconstruct_ledger_record`, and so differs from a full replay."""
     return record.opened_at_ms == 0 and is_ledger_key(record.call_id)
 
 
-def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
+def build_archive_query(partition: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
     """Build a no-op event that is routed to `partition`: a Timeout for a call that does not exist.
 
     Passing `cut` declares that every retained call opened after that checkpoint.
     """
-    call_ids = (f"{_CALL_ID}{one}" for one in count())
-    call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
-    event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
+    call_ids = (f"{_QUERY_CALL_ID_PREFIX}{candidate}" for candidate in count())
+    call_id = next(
+        candidate for candidate in call_ids if partition_of(candidate.encode(), partition_count) == partition
+    )
+    event_id = f"archive:{now_ms}" if cut is None else _CUT_EVENT_ID_PREFIX + encode_checkpoint(cut).hex()
     return question_event(event_id, call_id, "archive", now_ms)
 
 
-def is_of_archive(decision: Decision) -> bool:
-    return decision.is_question and decision.call_id.startswith(_CALL_ID)
+def is_archive_query(decision: Decision) -> bool:
+    return decision.is_question and decision.call_id.startswith(_QUERY_CALL_ID_PREFIX)
 
 
-def stated_cuts(
-    history: PartitionHistory, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
+def read_cut_checkpoints(
+    history: PartitionHistory, topic_metadata: TopicFacts, decode_timeout: EventDecoder, output_decoder: OutputDecoder
 ) -> Iterator[Checkpoint]:
     """Yield the cuts named by a partition's archive queries, skipping those that belong to another log."""
-    topic = facts.input_topics[TIMEOUTS]
-    name = facts.decisions_topic
+    topic = topic_metadata.input_topics[TIMEOUTS_INDEX]
+    decisions_topic = topic_metadata.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):
         event = None
-        if (key or b"").startswith(_CALL_ID.encode()):
-            event = decode(key, value)
-        if event is not None and event.event_id.startswith(_CUT):
+        if (key or b"").startswith(_QUERY_CALL_ID_PREFIX.encode()):
+            event = decode_timeout(key, value)
+        if event is not None and event.event_id.startswith(_CUT_EVENT_ID_PREFIX):
             with suppress(DecodeError, ValueError):
-                cut = outputs.checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT)))
-                if cut.topic_ids(name)[name] == facts.decisions_topic_id:
+                cut = output_decoder.checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
+                if cut.topic_ids(decisions_topic)[decisions_topic] == topic_metadata.decisions_topic_id:
                     yield cut

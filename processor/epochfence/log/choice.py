@@ -3,7 +3,7 @@
 from functools import cache
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.file.paths import address_of, default_path, is_file, path_of
+from epochfence.log.file.paths import default_log_path, is_file_address, resolve_log_path, to_file_address
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -11,8 +11,10 @@ from epochfence.stories.sentences import shell_word
 
 log = Log()
 
-_ASK_S = 5.0
-NAME_ONE = "set EPOCHFENCE_BOOTSTRAP_SERVERS, or bootstrap_servers in epochfence.toml, to the cluster's host:port"
+_METADATA_TIMEOUT_S = 5.0
+SET_CLUSTER_HINT = (
+    "set EPOCHFENCE_BOOTSTRAP_SERVERS, or bootstrap_servers in epochfence.toml, to the cluster's host:port"
+)
 
 
 def find_cluster(settings: Settings) -> str:
@@ -22,15 +24,17 @@ def find_cluster(settings: Settings) -> str:
     the local broker requires.
     """
     if settings.log is not None:
-        raise UsageError(f"the log is {settings.log}, and this needs a Kafka cluster: {NAME_ONE}")
-    named = settings.bootstrap_servers
-    if named:
-        return named
-    running = BrokerDirectory().status()
-    if running is None:
-        raise ClusterError(f"no cluster is named and no local broker runs: `epochfence broker start`, or {NAME_ONE}")
-    refuse_without_user(settings, running)
-    return running.bootstrap_servers
+        raise UsageError(f"the log is {settings.log}, and this needs a Kafka cluster: {SET_CLUSTER_HINT}")
+    configured = settings.bootstrap_servers
+    if configured:
+        return configured
+    broker = BrokerDirectory().status()
+    if broker is None:
+        raise ClusterError(
+            f"no cluster is named and no local broker runs: `epochfence broker start`, or {SET_CLUSTER_HINT}"
+        )
+    require_sasl_user(settings, broker)
+    return broker.bootstrap_servers
 
 
 def find_log(settings: Settings) -> str:
@@ -44,52 +48,52 @@ def find_log(settings: Settings) -> str:
     requires.
     """
     if settings.log is not None:
-        return address_of(path_of(settings.log))
-    path = default_path()
-    why = "no local broker runs"
+        return to_file_address(resolve_log_path(settings.log))
+    path = default_log_path()
+    reason = "no local broker runs"
     if settings.bootstrap_servers is not None or BrokerDirectory().status() is not None:
-        if settings.bootstrap_servers is not None or not path.exists() or _has_topics(settings):
+        if settings.bootstrap_servers is not None or not path.exists() or _local_broker_has_topics(settings):
             return find_cluster(settings)
-        why = "the local broker has no topics"
+        reason = "the local broker has no topics"
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         raise UsageError(
-            f"no log is named, {why}, and the folder {path.parent} cannot be made ({error.strerror}): name a log, as "
+            f"no log is named, {reason}, and the folder {path.parent} cannot be made ({error.strerror}): name a log, as "
             "file:agent.epochfence"
         ) from None
-    _tell_of_default(why, address_of(path))
-    return address_of(path_of(address_of(path)))
+    _warn_about_default_log(reason, to_file_address(path))
+    return to_file_address(resolve_log_path(to_file_address(path)))
 
 
-def _has_topics(settings: Settings) -> bool:
+def _local_broker_has_topics(settings: Settings) -> bool:
     """Check for the `decisions` topic. Assume that it exists if the broker does not respond."""
     from confluent_kafka import KafkaException
 
     try:
-        topics = BrokerDirectory().admin().list_topics(timeout=_ASK_S).topics
+        topics = BrokerDirectory().open_admin().list_topics(timeout=_METADATA_TIMEOUT_S).topics
     except KafkaException:
         return True
     return f"{settings.topic_prefix}decisions" in topics
 
 
 @cache  # logged once for each process
-def _tell_of_default(why: str, address: str) -> None:
-    log.warning(f"no cluster is named and {why}: the log is {address}. EPOCHFENCE_LOG names another one")
+def _warn_about_default_log(reason: str, address: str) -> None:
+    log.warning(f"no cluster is named and {reason}: the log is {address}. EPOCHFENCE_LOG names another one")
 
 
-def refuse_without_user(settings: Settings, running: RunningBroker) -> None:
-    if running.clients is not None and "sasl.username" not in settings.kafka:
+def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:
+    if broker.clients is not None and "sasl.username" not in settings.kafka:
         raise UsageError(
-            f"the local broker needs a user. {running.clients} has the settings of one for each role: give one with "
+            f"the local broker needs a user. {broker.clients} has the settings of one for each role: give one with "
             "--config, or name it in EPOCHFENCE_CONFIG"
         )
 
 
-def options_of(settings: Settings, address: str) -> str:
+def format_log_options(settings: Settings, address: str) -> str:
     """Return the command-line options that select this log."""
-    place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
-    is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
-    if is_default:
-        return place
-    return f"{place} --prefix {shell_word(settings.topic_prefix)}"
+    address_option = f"{'--log' if is_file_address(address) else '--bootstrap-servers'} {shell_word(address)}"
+    has_default_prefix = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
+    if has_default_prefix:
+        return address_option
+    return f"{address_option} --prefix {shell_word(settings.topic_prefix)}"

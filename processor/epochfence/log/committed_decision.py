@@ -12,7 +12,7 @@ from epochfence.wire.errors import DecodeError
 if TYPE_CHECKING:  # the codec is slow to import, and a client needs it only when it connects
     from epochfence.wire.codec import OutputDecoder
 
-NEARBY_BYTES = 8 << 20
+NEARBY_MAX_BYTES = 8 << 20
 """Memory limit for a search of the records just before a given offset."""
 
 
@@ -25,20 +25,20 @@ class CommittedDecision(NamedTuple):
     timestamp_ms: int
 
 
-def newest_of_key(records: Iterable[CommittedRecord], key: bytes) -> list[CommittedRecord]:
+def collect_newest_by_key(records: Iterable[CommittedRecord], key: bytes) -> list[CommittedRecord]:
     """Return the last records with this key, up to NEARBY_MAX_BYTES in total."""
-    kept = deque[CommittedRecord]()
+    newest = deque[CommittedRecord]()
     size = 0
     for record in records:
         if record.key == key:
-            kept.append(record)
+            newest.append(record)
             size += len(record.value or b"")
-            while size > NEARBY_BYTES:
-                size -= len(kept.popleft().value or b"")
-    return list(kept)
+            while size > NEARBY_MAX_BYTES:
+                size -= len(newest.popleft().value or b"")
+    return list(newest)
 
 
-def decision_of(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> CommittedDecision:
+def decode_committed(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> CommittedDecision:
     """Decode a record of `decisions`. Raises LogError if it is malformed."""
     try:
         decision = decoder.decision(record.value)

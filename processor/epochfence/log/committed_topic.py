@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from epochfence.log.file.committed_log import FileCommittedLog
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.kafka.committed_log import CommittedLog
 from epochfence.settings import Settings
@@ -24,17 +24,17 @@ class CommittedTopic(AbstractContextManager["CommittedTopic"], Protocol):
         """The partition count used to route keys, fixed when the log was created."""
 
     @property
-    def present_count(self) -> int:
+    def actual_partition_count(self) -> int:
         """The count including partitions added later, which an older release may have written to."""
 
     @property
-    def lookup(self) -> SchemaLookup:
+    def schema_lookup(self) -> SchemaLookup:
         """Resolves the Avro schemas of other writers."""
 
-    def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
+    def fetch_full_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Return each partition's current offset range."""
 
-    def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
+    def fetch_tail_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Return an empty span at the end of each partition, for following only new records."""
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
@@ -54,6 +54,6 @@ def open_topic(
     Reads poll `stop` at least every 100 ms and end when it returns True. `notify` receives a user-facing message when a
     read has to wait. Raises UsageError if the topic is missing, and ClusterError if no broker responds.
     """
-    if is_file(address):
-        return FileCommittedLog(path_of(address), settings.topic_prefix, name, stop)
+    if is_file_address(address):
+        return FileCommittedLog(resolve_log_path(address), settings.topic_prefix, name, stop)
     return CommittedLog(settings, address, name, stop=stop, notify=notify)

@@ -9,15 +9,15 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from epochfence.errors import UsageError
 
-BESIDE_BODIES_BYTES = 128 << 10
+RECORD_OVERHEAD_BYTES = 128 << 10
 """Space reserved in a record for ids, names and labels."""
 INPUT_MESSAGE_MAX_BYTES = 1 << 20
 """Largest record of an input topic, as in topics/*.yaml."""
 
 
-def decision_message_bytes(max_body_bytes: int) -> int:
+def max_decision_bytes(max_body_bytes: int) -> int:
     """Return the size limit of a decision or table row, which holds up to three bodies (arguments or results)."""
-    return BESIDE_BODIES_BYTES + 3 * max_body_bytes
+    return RECORD_OVERHEAD_BYTES + 3 * max_body_bytes
 
 
 class TooLargeError(UsageError):
@@ -43,12 +43,12 @@ class RecordWithSnapshot(LogRecord):
 
 
 def with_snapshot(record: LogRecord, snapshot: bytes) -> LogRecord:
-    carrier = RecordWithSnapshot(*record)
-    carrier.snapshot = snapshot
-    return carrier
+    extended = RecordWithSnapshot(*record)
+    extended.snapshot = snapshot
+    return extended
 
 
-class Rows(NamedTuple):
+class KeyValueBatch(NamedTuple):
     """Keys and values of consecutive committed records. A null key becomes empty bytes."""
 
     first_offset: int
@@ -66,7 +66,7 @@ class Bounds(NamedTuple):
     high_watermark: int
 
 
-LOOK_BACK = 64
+LOOKBACK_OFFSETS = 64
 """How far before its start a reader of `decisions` begins, to find the previous checkpoint.
 
 The first transaction is valid only if it continues that checkpoint (docs/protocol.md, "The seal").
@@ -75,15 +75,15 @@ _FIRST_STEP_BACK = 64
 _STEP_GROWTH = 8
 
 
-def look_back_from(start: int, earliest: int) -> int:
+def get_lookback_offset(start: int, earliest: int) -> int:
     """Return the offset to seek to in order to read the decisions from `start` on.
 
     A `start` below `earliest` is returned unchanged, so that the read fails and reports the missing records.
     """
-    return min(start, max(earliest, start - LOOK_BACK))
+    return min(start, max(earliest, start - LOOKBACK_OFFSETS))
 
 
-def further_back(bounds: Bounds) -> Iterator[int]:
+def iter_search_starts(bounds: Bounds) -> Iterator[int]:
     """Yield start offsets for a search of a partition's tail, stepping back exponentially to the earliest offset.
 
     One window may not be enough, as the tail can consist of aborted transactions. An empty partition yields nothing.
@@ -110,7 +110,7 @@ class PartitionHistory(Protocol):
 class LiveHistory(Protocol):
     """A history whose topics may have open transactions."""
 
-    def stable_end(self, topic: str) -> int:
+    def fetch_stable_offset(self, topic: str) -> int:
         """Return the last stable offset, up to which `read` never waits. May raise ClusterError."""
 
 
@@ -118,7 +118,7 @@ class LiveHistory(Protocol):
 class TimedHistory(Protocol):
     """A history that can seek by timestamp."""
 
-    def offset_at(self, topic: str, timestamp_ms: int) -> int:
+    def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
         """Return the first offset at or after this broker timestamp, or the high watermark if there is none.
 
         The record there may be uncommitted. May raise ClusterError.
@@ -132,23 +132,23 @@ class SearchableHistory(Protocol):
     Results may include false positives, so callers must filter again.
     """
 
-    def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
+    def read_by_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
         """Yield the records in [start, end) that have one of these keys."""
 
-    def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
+    def read_containing(self, topic: str, start: int, end: int, substrings: Collection[bytes]) -> Iterator[LogRecord]:
         """Yield the records in [start, end) whose value contains one of these substrings."""
 
-    def unfinished(self) -> Iterator[LogRecord]:
+    def read_unfinished(self) -> Iterator[LogRecord]:
         """Yield the `epoch-table` records, skipping closed calls unless they have a late effect."""
 
 
 class Sink(Protocol):
     """Writes to the processor's open transaction."""
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         """Append to `decisions`."""
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Write to `epoch-table`. None deletes the key."""
 
 
@@ -156,7 +156,7 @@ class Sink(Protocol):
 class SnapshotSink(Protocol):
     """A sink whose records can have headers."""
 
-    def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
+    def write_decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
         """Append to `decisions`, with a snapshot in the header."""
 
 
@@ -172,7 +172,7 @@ class TopicFacts(NamedTuple):
     partition_count: int
 
 
-TABLE_MAX_BEHIND = 20_000
+TABLE_MAX_LAG = 20_000
 """`epoch-table` lags `decisions` by fewer records than this. Recovery replays that many in about a second."""
 
 

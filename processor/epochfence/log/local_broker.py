@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from epochfence.errors import UsageError
-from epochfence.log.file.paths import data_folder
+from epochfence.log.file.paths import get_data_directory
 from epochfence.system.files import replace_file
 from epochfence.text.input import at_home
 
@@ -30,7 +30,7 @@ KEYSTORE = "secrets/broker.p12"
 KEYSTORE_PASSWORD = "secrets/broker.p12.password"
 
 _PS_TIMEOUT_S = 10
-_EXEC_PATIENCE_S = 1.0
+_EXEC_TIMEOUT_S = 1.0
 _EXEC_POLL_S = 0.005
 
 # While the broker starts, librdkafka writes "connection refused" to standard error for every attempt.
@@ -68,7 +68,7 @@ def default_directory() -> Path:
     configured = os.environ.get(DIRECTORY_VARIABLE)
     if configured:
         return Path(configured)
-    return data_folder() / "broker"
+    return get_data_directory() / "broker"
 
 
 class BrokerDirectory:
@@ -81,23 +81,23 @@ class BrokerDirectory:
     def status(self) -> RunningBroker | None:
         """Return the broker if its process is alive, even if it is not ready yet."""
         state = self.read_state()
-        if state is None or state.pid is None or state.token is None or not is_ours(state.pid, state.token):
+        if state is None or state.pid is None or state.token is None or not is_broker_process(state.pid, state.token):
             return None
-        return self.running(state, state.pid)
+        return self.to_running_broker(state, state.pid)
 
-    def running(self, state: BrokerState, pid: int) -> RunningBroker:
+    def to_running_broker(self, state: BrokerState, pid: int) -> RunningBroker:
         clients = None
         if state.internal_port is not None:
             clients = self.path / CLIENTS
         return RunningBroker(f"127.0.0.1:{state.port}", pid, self.path, clients)
 
-    def admin(self) -> "AdminClient":
+    def open_admin(self) -> "AdminClient":
         from confluent_kafka.admin import AdminClient
 
-        bootstrap_servers, options = self.own_access()
+        bootstrap_servers, options = self.read_superuser_config()
         return AdminClient({"bootstrap.servers": bootstrap_servers, **options}, logger=LIBRDKAFKA_LOGGER)
 
-    def own_access(self) -> tuple[str, dict[str, Any]]:
+    def read_superuser_config(self) -> tuple[str, dict[str, Any]]:
         """Return the bootstrap address and librdkafka options for a connection with all permissions."""
         state = self.read_state()
         assert state is not None, "it was written before the process was started"
@@ -128,17 +128,17 @@ class BrokerDirectory:
         replace_file(self.state_file, json.dumps(fields))
 
 
-def is_ours(pid: int, token: str) -> bool:
+def is_broker_process(pid: int, token: str) -> bool:
     """Check that `pid` has the broker's unique token in its command line, since pids get reused."""
     _reap(pid)
-    return token in _command_line(pid)
+    return token in _read_command_line(pid)
 
 
-def _command_line(pid: int) -> str:
+def _read_command_line(pid: int) -> str:
     """Return the process's command line, or an empty string if it has exited."""
     if not Path("/proc/self").exists():
-        return _command_line_by_ps(pid)
-    deadline = time.monotonic() + _EXEC_PATIENCE_S
+        return _read_command_line_with_ps(pid)
+    deadline = time.monotonic() + _EXEC_TIMEOUT_S
     while True:
         try:
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes()
@@ -153,15 +153,15 @@ def _command_line(pid: int) -> str:
         time.sleep(_EXEC_POLL_S)
 
 
-def _command_line_by_ps(pid: int) -> str:
-    asked = subprocess.run(
+def _read_command_line_with_ps(pid: int) -> str:
+    completed = subprocess.run(
         ["ps", "-ww", "-o", "command=", "-p", str(pid)],
         capture_output=True,
         text=True,
         timeout=_PS_TIMEOUT_S,
         check=False,
     )
-    return asked.stdout
+    return completed.stdout
 
 
 def _reap(pid: int) -> None:

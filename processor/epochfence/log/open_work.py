@@ -20,49 +20,51 @@ from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_of, shorten
 from epochfence.protocol.records import CallRecord
 
 
-class Need(NamedTuple):
+class RetentionNeed(NamedTuple):
     """The open call `call_id` needs all records written since `since_ms`."""
 
     since_ms: int
     call_id: str
 
 
-def keys_to_look_up(open_call: CallRecord) -> list[str]:
+def get_dependency_keys(open_call: CallRecord) -> list[str]:
     """Return the `epoch-table` keys of the calls and ledgers that an open call depends on."""
     if open_call.incarnation is None:
         return []
     if is_undo(open_call.call_id):
-        return [_undone_by(open_call)]
+        return [_get_undo_target(open_call)]
     if block_of(open_call.call_id, open_call.tool) == ROLLBACK:
-        return [_key_of(ledgers.conversation(_conversation_of(open_call)).name)]
-    call = CallRef(open_call.call_id, open_call.incarnation)
-    return [_key_of(ledgers.start(call).name), _key_of(ledgers.inner(str(call)).name)]
+        return [_to_table_key(ledgers.conversation(_parse_conversation_id(open_call)).name)]
+    call_ref = CallRef(open_call.call_id, open_call.incarnation)
+    return [_to_table_key(ledgers.start(call_ref).name), _to_table_key(ledgers.inner(str(call_ref)).name)]
 
 
-def needs(open_calls: Iterable[CallRecord], table: Mapping[str, CallRecord], retention_ms: int) -> list[Need]:
+def find_retention_needs(
+    open_calls: Iterable[CallRecord], table: Mapping[str, CallRecord], retention_ms: int
+) -> list[RetentionNeed]:
     """Return a RetentionNeed for each open call with dependencies, oldest first.
 
     `table` must hold the existing records for the keys from `get_dependency_keys`.
     """
-    found = []
+    needs = []
     for call in open_calls:
-        records = [table[key] for key in keys_to_look_up(call) if key in table]
+        records = [table[key] for key in get_dependency_keys(call) if key in table]
         if is_undo(call.call_id):
             if records:
-                found.append(Need(min(call.opened_at_ms, records[0].opened_at_ms), call.call_id))
+                needs.append(RetentionNeed(min(call.opened_at_ms, records[0].opened_at_ms), call.call_id))
             # The target has expired, but was still retained when the undo opened, which bounds its age.
             elif retention_ms != UNTIL_ARCHIVED_MS:
-                found.append(Need(call.opened_at_ms - retention_ms - call.timeout_ms, call.call_id))
-        elif with_entries := [record.opened_at_ms for record in records if ledger_of(record).entries]:
-            found.append(Need(min(call.opened_at_ms, *with_entries), call.call_id))
-    return sorted(found)
+                needs.append(RetentionNeed(call.opened_at_ms - retention_ms - call.timeout_ms, call.call_id))
+        elif ledger_open_times := [record.opened_at_ms for record in records if ledger_of(record).entries]:
+            needs.append(RetentionNeed(min(call.opened_at_ms, *ledger_open_times), call.call_id))
+    return sorted(needs)
 
 
-def _key_of(ledger: str) -> str:
-    return key_in_table(PREFIX + shortened_name(ledger))
+def _to_table_key(ledger_name: str) -> str:
+    return key_in_table(PREFIX + shortened_name(ledger_name))
 
 
-def _undone_by(undo: CallRecord) -> str:
+def _get_undo_target(undo: CallRecord) -> str:
     """Return the id of the call that `undo` rolls back.
 
     The undo's own id may be hashed. Its idempotency key then names the target, as `call_id` or `call_id@incarnation`.
@@ -71,7 +73,7 @@ def _undone_by(undo: CallRecord) -> str:
     return undone_by(undo.call_id, {}) or (call_id if call_id and incarnation.isdecimal() else undo.idempotency_key)
 
 
-def _conversation_of(rollback: CallRecord) -> str:
+def _parse_conversation_id(rollback: CallRecord) -> str:
     try:
         return str(json.loads(rollback.arguments or b"")["conversation"])
     except (ValueError, KeyError, TypeError):

@@ -12,7 +12,7 @@ from typing import Any
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import CommittedRecord
 
-_MOST_BYTES = 16 << 20
+_MAX_BYTES = 16 << 20
 """Applies separately to the tail and to the search results."""
 _OVERHEAD_BYTES = 500
 """Estimated Python object overhead per record."""
@@ -23,95 +23,95 @@ class RecentRecords:
 
     def __init__(self, decode: Callable[[CommittedRecord], CommittedDecision]) -> None:
         self._decode = decode
-        self._order: deque[int] = deque()
+        self._eviction_order: deque[int] = deque()
         """The partition of each record in the tail, oldest first."""
-        self._of_partition: defaultdict[int, deque[CommittedRecord]] = defaultdict(deque)
-        self._of_key: dict[tuple[int, bytes | None], list[CommittedRecord]] = {}
-        self._kept: OrderedDict[object, tuple[Any, int]] = OrderedDict()
+        self._tail_by_partition: defaultdict[int, deque[CommittedRecord]] = defaultdict(deque)
+        self._tail_by_key: dict[tuple[int, bytes | None], list[CommittedRecord]] = {}
+        self._search_results: OrderedDict[object, tuple[Any, int]] = OrderedDict()
         """Cache key -> (result, size in bytes), oldest first."""
-        self._followed_bytes = self._kept_bytes = 0
+        self._tail_bytes = self._search_bytes = 0
 
-    def follow(self, record: CommittedRecord) -> None:
-        self._order.append(record.partition)
-        self._of_partition[record.partition].append(record)
-        self._of_key.setdefault((record.partition, record.key), []).append(record)
-        self._followed_bytes += len(record.value or b"") + _OVERHEAD_BYTES
-        self._forget_oldest()
+    def append(self, record: CommittedRecord) -> None:
+        self._eviction_order.append(record.partition)
+        self._tail_by_partition[record.partition].append(record)
+        self._tail_by_key.setdefault((record.partition, record.key), []).append(record)
+        self._tail_bytes += len(record.value or b"") + _OVERHEAD_BYTES
+        self._evict_oldest()
 
-    def precede(self, records: list[CommittedRecord]) -> None:
+    def prepend(self, records: list[CommittedRecord]) -> None:
         """Add the decisions that directly precede a partition's cached tail."""
         for record in reversed(records):
-            self._order.appendleft(record.partition)
-            self._of_partition[record.partition].appendleft(record)
-            self._of_key.setdefault((record.partition, record.key), []).insert(0, record)
-            self._followed_bytes += len(record.value or b"") + _OVERHEAD_BYTES
-        self._forget_oldest()
+            self._eviction_order.appendleft(record.partition)
+            self._tail_by_partition[record.partition].appendleft(record)
+            self._tail_by_key.setdefault((record.partition, record.key), []).insert(0, record)
+            self._tail_bytes += len(record.value or b"") + _OVERHEAD_BYTES
+        self._evict_oldest()
 
-    def _forget_oldest(self) -> None:
-        while self._followed_bytes > _MOST_BYTES:
-            oldest = self._of_partition[self._order.popleft()].popleft()
-            self._followed_bytes -= len(oldest.value or b"") + _OVERHEAD_BYTES
-            same = self._of_key[oldest.partition, oldest.key]
-            del same[0]
-            if not same:
-                del self._of_key[oldest.partition, oldest.key]
+    def _evict_oldest(self) -> None:
+        while self._tail_bytes > _MAX_BYTES:
+            oldest = self._tail_by_partition[self._eviction_order.popleft()].popleft()
+            self._tail_bytes -= len(oldest.value or b"") + _OVERHEAD_BYTES
+            same_key = self._tail_by_key[oldest.partition, oldest.key]
+            del same_key[0]
+            if not same_key:
+                del self._tail_by_key[oldest.partition, oldest.key]
 
-    def has(self, partition: int, offset: int) -> bool:
-        records = self._of_partition[partition]
+    def covers(self, partition: int, offset: int) -> bool:
+        records = self._tail_by_partition[partition]
         return bool(records) and records[0].offset <= offset <= records[-1].offset
 
-    def decision(self, partition: int, seq: int) -> CommittedDecision | None:
-        records = self._of_partition[partition]
+    def get_decision(self, partition: int, seq: int) -> CommittedDecision | None:
+        records = self._tail_by_partition[partition]
         if not records:
             return None
-        back = self._decode(records[-1]).decision.seq - seq
-        if not 0 <= back < len(records):
+        distance = self._decode(records[-1]).decision.seq - seq
+        if not 0 <= distance < len(records):
             return None
-        committed = self._decode(records[-1 - back])
+        committed = self._decode(records[-1 - distance])
         if committed.decision.seq != seq:
             return None
         return committed
 
-    def before(
-        self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    def get_earlier_decisions(
+        self, later: CommittedDecision, stop_at: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision] | None:
         """Return the same call's decisions before `later`, oldest first, or None if any is not cached.
 
         Stops after the first one that satisfies `stop_at`.
         """
-        before: list[CommittedDecision] = []
-        for committed in self._about(later):
-            if committed.offset < later.offset and committed.decision.call_seq == len(before) + 1:
-                before.append(committed)
-                if enough(committed) or len(before) + 1 >= later.decision.call_seq:
-                    return before
+        earlier: list[CommittedDecision] = []
+        for committed in self._iter_same_call(later):
+            if committed.offset < later.offset and committed.decision.call_seq == len(earlier) + 1:
+                earlier.append(committed)
+                if stop_at(committed) or len(earlier) + 1 >= later.decision.call_seq:
+                    return earlier
         return None
 
-    def _about(self, later: CommittedDecision) -> Iterator[CommittedDecision]:
+    def _iter_same_call(self, later: CommittedDecision) -> Iterator[CommittedDecision]:
         """Yield the cached decisions with the same call id and incarnation: search results first, then the tail."""
         decision = later.decision
-        yield from self.kept((decision.call_id, decision.incarnation)) or ()
-        for record in self._of_key.get((later.partition, decision.call_id.encode()), ()):
+        yield from self.get_cached((decision.call_id, decision.incarnation)) or ()
+        for record in self._tail_by_key.get((later.partition, decision.call_id.encode()), ()):
             if (committed := self._decode(record)).decision.incarnation == decision.incarnation:
                 yield committed
 
-    def keep_first_decisions(self, later: CommittedDecision, first: list[CommittedDecision]) -> None:
-        bodies = [body for committed in first for body in bodies_of(committed)]
-        self.keep((later.decision.call_id, later.decision.incarnation), first, *bodies)
+    def cache_earlier_decisions(self, later: CommittedDecision, earlier: list[CommittedDecision]) -> None:
+        bodies = [body for committed in earlier for body in get_bodies(committed)]
+        self.cache_result((later.decision.call_id, later.decision.incarnation), earlier, *bodies)
 
-    def keep(self, name: object, value: object, *bodies: bytes | None) -> None:
+    def cache_result(self, cache_key: object, value: object, *bodies: bytes | None) -> None:
         """Cache a search result. `bodies` are its large fields, used to estimate its size."""
         size = sum(len(body or b"") + _OVERHEAD_BYTES for body in (None, *bodies))
-        self._kept_bytes += size - self._kept.pop(name, (None, 0))[1]
-        self._kept[name] = value, size
-        while self._kept_bytes > _MOST_BYTES:
-            self._kept_bytes -= self._kept.popitem(last=False)[1][1]
+        self._search_bytes += size - self._search_results.pop(cache_key, (None, 0))[1]
+        self._search_results[cache_key] = value, size
+        while self._search_bytes > _MAX_BYTES:
+            self._search_bytes -= self._search_results.popitem(last=False)[1][1]
 
-    def kept(self, name: object) -> Any:
-        return self._kept.get(name, (None, 0))[0]
+    def get_cached(self, cache_key: object) -> Any:
+        return self._search_results.get(cache_key, (None, 0))[0]
 
 
-def bodies_of(committed: CommittedDecision) -> tuple[bytes | None, ...]:
+def get_bodies(committed: CommittedDecision) -> tuple[bytes | None, ...]:
     """Return the fields of a decision that may be large."""
     decision = committed.decision
     if decision.dispatch is None:

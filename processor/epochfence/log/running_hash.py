@@ -9,44 +9,44 @@ from typing import Final
 
 from epochfence.protocol.decisions import Chain
 
-START: Final = Chain(bytes(32), bytes(32))
-_PIECE_BYTES: Final = 1 << 15
+INITIAL_CHAIN: Final = Chain(bytes(32), bytes(32))
+_CHUNK_BYTES: Final = 1 << 15
 
 
-class _Hash:
+class _BufferedHash:
     """A SHA-256 that buffers its input into chunks that fit the CPU cache.
 
     This is faster than both one update per small part and joining a whole transaction.
     """
 
-    def __init__(self, first: bytes) -> None:
-        self._hash = sha256(first)
+    def __init__(self, seed: bytes) -> None:
+        self._hash = sha256(seed)
         self._parts: list[bytes] = []
-        self._bytes = 0
+        self._buffered_bytes = 0
 
     def add(self, part: bytes) -> None:
         self._parts.append(part)
-        self._bytes += len(part)
-        if self._bytes >= _PIECE_BYTES:
-            self._take_parts()
+        self._buffered_bytes += len(part)
+        if self._buffered_bytes >= _CHUNK_BYTES:
+            self._flush()
 
     def digest(self) -> bytes:
-        self._take_parts()
+        self._flush()
         return self._hash.digest()
 
-    def _take_parts(self) -> None:
+    def _flush(self) -> None:
         self._hash.update(b"".join(self._parts))
         self._parts = []
-        self._bytes = 0
+        self._buffered_bytes = 0
 
 
 class RunningChain:
     """The chain of one partition. `head` holds the hashes as of the last commit."""
 
-    def __init__(self, head: Chain = START) -> None:
+    def __init__(self, head: Chain = INITIAL_CHAIN) -> None:
         self.head = head
-        self._decisions = _Hash(head.decisions)
-        self._inputs = _Hash(head.inputs)
+        self._decisions = _BufferedHash(head.decisions)
+        self._inputs = _BufferedHash(head.inputs)
 
     def add_decision(self, body: bytes) -> None:
         """Add the Avro bytes of a decision, with decided_at_ms as zero and checkpoint as null."""
@@ -58,15 +58,15 @@ class RunningChain:
         self._inputs.add(key or b"")
         self._inputs.add(value or b"")
 
-    def next_head(self) -> Chain:
+    def compute_next_head(self) -> Chain:
         return Chain(self._decisions.digest(), self._inputs.digest())
 
     def commit(self, head: Chain) -> None:
         """Advance to `head` once its transaction has committed."""
         self.head = head
-        self.undo()
+        self.roll_back()
 
-    def undo(self) -> None:
+    def roll_back(self) -> None:
         """Drop what the current transaction has added."""
-        self._decisions = _Hash(self.head.decisions)
-        self._inputs = _Hash(self.head.inputs)
+        self._decisions = _BufferedHash(self.head.decisions)
+        self._inputs = _BufferedHash(self.head.inputs)

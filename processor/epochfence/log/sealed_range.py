@@ -9,7 +9,7 @@ Used by the audit, the archiver and client lookups. Readers that tail the log us
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
-from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, look_back_from
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, get_lookback_offset
 from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
@@ -17,14 +17,14 @@ from epochfence.wire.errors import DecodeError
 Record = TypeVar("Record", bound=LogRecord | CommittedRecord)
 
 
-def only_sealed(records: Iterable[Record], decoder: OutputDecoder) -> Iterator[Record]:
+def filter_sealed(records: Iterable[Record], decoder: OutputDecoder) -> Iterator[Record]:
     """Yield the decisions that a checkpoint among `records` seals, plus any undecodable records."""
     seal: Seal[Record] = Seal()
     for record in records:
-        yield from _take(seal, record, decoder)
+        yield from _feed_seal(seal, record, decoder)
 
 
-def _take(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> list[Record]:
+def _feed_seal(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> list[Record]:
     """Add a record and return those that it seals. An undecodable one is passed through for the caller to report."""
     try:
         seq, checkpoint = decoder.glance(record.value)
@@ -44,7 +44,7 @@ class SealedRange:
         self._seal: Seal[LogRecord] = Seal()
 
     @property
-    def cut_off(self) -> int | None:
+    def cut_off_seq(self) -> int | None:
         """After iteration: the missing sequence number that made all later decisions void, if any."""
         return self._seal.cut_off
 
@@ -54,15 +54,15 @@ class SealedRange:
             return
         log_start, log_end = self._history.bounds(self._topic)
         # Start early, to see the checkpoint that the first transaction must continue.
-        for record in self._history.read(self._topic, look_back_from(start, log_start), end):
-            for sealed in _take(self._seal, record, self._decoder):
+        for record in self._history.read(self._topic, get_lookback_offset(start, log_start), end):
+            for sealed in _feed_seal(self._seal, record, self._decoder):
                 if sealed.offset >= start:
                     yield sealed
         if not self._seal.unsealed:
             return
         # The range ends inside a transaction. Read up to its checkpoint to learn whether it is valid.
         for record in self._history.read(self._topic, end, log_end):
-            for sealed in _take(self._seal, record, self._decoder):
+            for sealed in _feed_seal(self._seal, record, self._decoder):
                 if start <= sealed.offset < end:
                     yield sealed
             if not self._seal.unsealed:

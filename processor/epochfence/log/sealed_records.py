@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.errors import LogError
 from epochfence.log.interface import CommittedRecord
-from epochfence.log.kafka.reader import Fetched
+from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.logger import Log
 from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
@@ -18,43 +18,43 @@ from epochfence.wire.errors import DecodeError
 
 log = Log()
 
-_HELD_MAX_BYTES = 64 << 20
+_MAX_BUFFERED_BYTES = 64 << 20
 
 
-class Sealed(NamedTuple):
+class SealedBatch(NamedTuple):
     records: list[CommittedRecord]
-    next_offsets: dict[int, int]
+    resume_offsets: dict[int, int]
     """For each partition that advanced, a safe offset for a new reader to resume from."""
-    read_to: dict[int, int]
+    delivered_offsets: dict[int, int]
     """For each partition, the offset below which all sealed decisions have been returned."""
 
 
-def lost_decisions(topic: str, number: int, seq: int) -> LogError:
+def lost_decisions_error(topic: str, partition: int, seq: int) -> LogError:
     return LogError(
-        f"{topic}[{number}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all faults"
+        f"{topic}[{partition}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all faults"
     )
 
 
-class SealedRecords:
+class SealFilter:
     """Buffers decisions per partition until they are sealed. Those before `start_offsets` are checked but dropped."""
 
-    def __init__(self, topic: str, decoder: OutputDecoder, start: Mapping[int, int] | None = None) -> None:
+    def __init__(self, topic: str, decoder: OutputDecoder, start_offsets: Mapping[int, int] | None = None) -> None:
         self._topic = topic
         self._decoder = decoder
-        self._start = start or {}
+        self._start_offsets = start_offsets or {}
         self._seals: dict[int, Seal[CommittedRecord]] = {}
-        self._held_bytes: dict[int, int] = {}
-        self._void: set[int] = set()
+        self._buffered_bytes: dict[int, int] = {}
+        self._partitions_with_void_tail: set[int] = set()
 
-    def take(self, record: CommittedRecord) -> list[CommittedRecord]:
+    def add(self, record: CommittedRecord) -> list[CommittedRecord]:
         """Add a partition's next record and return the records that it seals.
 
         An undecodable record is passed through for the caller to reject. Raises LogError if decisions are missing.
         """
-        number = record.partition
-        seal = self._seals.get(number)
+        partition = record.partition
+        seal = self._seals.get(partition)
         if seal is None:
-            seal = self._seals[number] = Seal()
+            seal = self._seals[partition] = Seal()
         try:
             seq, checkpoint = self._decoder.glance(record.value)
         except DecodeError:
@@ -62,69 +62,73 @@ class SealedRecords:
         sealed = seal.take(record, seq, checkpoint)
         void = seal.take_void()
         if void:
-            self._note_void(number, void)
+            self._record_void(partition, void)
         if sealed and seal.missing is not None:
-            raise lost_decisions(self._topic, number, seal.missing)
+            raise lost_decisions_error(self._topic, partition, seal.missing)
         if sealed:
-            self._void.discard(number)
+            self._partitions_with_void_tail.discard(partition)
         if seal.unsealed:
-            held = 0
+            buffered_bytes = 0
             if len(seal.unsealed) != 1:
-                held = self._held_bytes.get(number, 0)
-            self._held_bytes[number] = held + len(record.value or b"")
+                buffered_bytes = self._buffered_bytes.get(partition, 0)
+            self._buffered_bytes[partition] = buffered_bytes + len(record.value or b"")
         else:
-            self._held_bytes.pop(number, None)
-        start = self._start.get(number, 0)
+            self._buffered_bytes.pop(partition, None)
+        start = self._start_offsets.get(partition, 0)
         if sealed and sealed[0].offset < start:
-            return [counting for counting in sealed if counting.offset >= start]
+            return [sealed_record for sealed_record in sealed if sealed_record.offset >= start]
         return sealed
 
-    def of(self, fetched: Fetched) -> Sealed:
+    def add_batch(self, batch: FetchedBatch) -> SealedBatch:
         records: list[CommittedRecord] = []
-        next_offsets: dict[int, int] = {}
-        for record in fetched.records:
-            sealed = self.take(record)
+        resume_offsets: dict[int, int] = {}
+        for record in batch.records:
+            sealed = self.add(record)
             if sealed:
                 records += sealed
-                next_offsets[record.partition] = record.offset + 1
-        read_to: dict[int, int] = {}
-        for number, offset in fetched.next_offsets.items():
-            if number in fetched.at_end:
+                resume_offsets[record.partition] = record.offset + 1
+        delivered_offsets: dict[int, int] = {}
+        for partition, offset in batch.next_offsets.items():
+            if partition in batch.at_end:
                 # There is nothing more to fetch here, so other partitions must not be paused in favor of this one.
-                self._held_bytes.pop(number, None)
-            if number in fetched.at_end or not self.unsealed(number):
-                read_to[number] = offset
+                self._buffered_bytes.pop(partition, None)
+            if partition in batch.at_end or not self.get_unsealed(partition):
+                delivered_offsets[partition] = offset
             # Never resume after void or unsealed decisions: stay right after the last valid checkpoint.
-            if offset >= self._start.get(number, 0) and number not in self._void and not self.unsealed(number):
-                next_offsets[number] = offset
-        return Sealed(records, next_offsets, read_to)
+            if (
+                offset >= self._start_offsets.get(partition, 0)
+                and partition not in self._partitions_with_void_tail
+                and not self.get_unsealed(partition)
+            ):
+                resume_offsets[partition] = offset
+        return SealedBatch(records, resume_offsets, delivered_offsets)
 
-    def _note_void(self, number: int, void: list[CommittedRecord]) -> None:
-        self._void.add(number)
+    def _record_void(self, partition: int, void: list[CommittedRecord]) -> None:
+        self._partitions_with_void_tail.add(partition)
         log.info(
             "void decisions are skipped",
             topic=self._topic,
-            partition=number,
+            partition=partition,
             from_offset=void[0].offset,
             to_offset=void[-1].offset,
             decisions=len(void),
         )
 
-    def refuse_cut_off(self, number: int) -> None:
+    def raise_if_cut_off(self, partition: int) -> None:
         """After a read, raise LogError if a missing decision has made all later ones void."""
-        seal = self._seals.get(number)
+        seal = self._seals.get(partition)
         if seal is not None and seal.cut_off is not None:
-            raise lost_decisions(self._topic, number, seal.cut_off)
+            raise lost_decisions_error(self._topic, partition, seal.cut_off)
 
-    def unsealed(self, number: int) -> list[CommittedRecord]:
-        seal = self._seals.get(number)
+    def get_unsealed(self, partition: int) -> list[CommittedRecord]:
+        seal = self._seals.get(partition)
         if seal is None:
             return []
         return seal.unsealed
 
-    def to_pause(self, partitions: Iterable[int]) -> set[int]:
+    def select_partitions_to_pause(self, partitions: Iterable[int]) -> set[int]:
         """When over the memory limit, select all partitions except the fullest, so that it can drain."""
-        if len(self._held_bytes) < 2 or sum(self._held_bytes.values()) <= _HELD_MAX_BYTES:
+        if len(self._buffered_bytes) < 2 or sum(self._buffered_bytes.values()) <= _MAX_BUFFERED_BYTES:
             return set()
-        most = max(self._held_bytes, key=self._held_bytes.__getitem__)
-        return set(partitions) - {most}
+        largest = max(self._buffered_bytes, key=self._buffered_bytes.__getitem__)
+        return set(partitions) - {largest}

@@ -21,28 +21,28 @@ from epochfence.wire.snapshots import decode_snapshot
 
 log = Log()
 
-_SEARCH_OFFSETS = (2_100, 3_200, 4_800, 7_200, 11_000, 16_000, 32_000, 64_000, 128_000)
+_SEARCH_DISTANCES = (2_100, 3_200, 4_800, 7_200, 11_000, 16_000, 32_000, 64_000, 128_000)
 """How many offsets back from the end each search step reads.
 
 The first covers the usual snapshot interval with a commit marker after every decision. The last covers the longest
 interval plus a full transaction.
 """
 
-LookUp = Callable[[list[int]], list[CommittedDecision]]
+FetchDecisions = Callable[[list[int]], list[CommittedDecision]]
 """Returns the decisions of one partition with these ascending `seq`. Raises LogError if one is missing."""
 
 
-class FoundSnapshot(NamedTuple):
+class LocatedSnapshot(NamedTuple):
     """A snapshot, and the offset of the decision that carries it."""
 
     snapshot: Snapshot
     offset: int
 
 
-class _Glance(NamedTuple):
+class _ScannedDecision(NamedTuple):
     seq: int
     checkpoint: Checkpoint | None
-    carrier: RecordWithSnapshot | None
+    snapshot_record: RecordWithSnapshot | None
 
 
 class OpenWork(NamedTuple):
@@ -52,74 +52,76 @@ class OpenWork(NamedTuple):
     read_from: int
 
 
-def newest_snapshot(
+def find_newest_snapshot(
     history: PartitionHistory, topic: str, decoder: OutputDecoder, bounds: Bounds
-) -> FoundSnapshot | None:
+) -> LocatedSnapshot | None:
     """Return the newest valid snapshot within `bounds`, or None if there is none near the end."""
-    glances: list[_Glance] = []
+    scanned: list[_ScannedDecision] = []
     end = bounds.high_watermark
-    for back in _SEARCH_OFFSETS:
-        start = max(bounds.earliest, bounds.high_watermark - back)
+    for distance in _SEARCH_DISTANCES:
+        start = max(bounds.earliest, bounds.high_watermark - distance)
         try:
-            glances[:0] = [_glance_at(record, decoder) for record in history.read(topic, start, end)]
+            scanned[:0] = [_scan_decision(record, decoder) for record in history.read(topic, start, end)]
         except DecodeError:
             return None  # the full read reports it
         end = start
-        for record in reversed(_carriers(glances, is_whole=start == 0)):
+        for record in reversed(_select_valid_snapshots(scanned, from_log_start=start == 0)):
             try:
                 snapshot = decode_snapshot(record.snapshot, decoder.glance(record.value).checkpoint)
             except DecodeError as error:
                 log.warning("a snapshot is ignored", topic=topic, offset=record.offset, why=str(error))
             else:
-                return FoundSnapshot(snapshot, record.offset)
+                return LocatedSnapshot(snapshot, record.offset)
         if start == bounds.earliest:
             break
     return None
 
 
-def _glance_at(record: LogRecord, decoder: OutputDecoder) -> _Glance:
+def _scan_decision(record: LogRecord, decoder: OutputDecoder) -> _ScannedDecision:
     seq, checkpoint = decoder.glance(record.value)
-    return _Glance(seq, checkpoint, record if isinstance(record, RecordWithSnapshot) else None)
+    return _ScannedDecision(seq, checkpoint, record if isinstance(record, RecordWithSnapshot) else None)
 
 
-def _carriers(glances: Iterable[_Glance], *, is_whole: bool) -> list[RecordWithSnapshot]:
+def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_start: bool) -> list[RecordWithSnapshot]:
     """Return the snapshot records whose transactions are sealed, that is, continue the chain of checkpoints.
 
     A scan that starts mid-log cannot verify its first transaction. It is trusted only if a later one continues it, and
     the log does not end in transactions that contradict it.
     """
     seal: Seal[int] = Seal()
-    carriers = []
-    runs = 0
+    snapshot_records = []
+    sealed_transactions = 0
     is_contradicted = False
-    for seq, checkpoint, carrier in glances:
+    for seq, checkpoint, snapshot_record in scanned:
         if seal.take(seq, seq, checkpoint):
             if seal.missing is not None:
                 return []
-            runs += 1
+            sealed_transactions += 1
             is_contradicted = False
-            if carrier is not None:
-                carriers.append(carrier)
+            if snapshot_record is not None:
+                snapshot_records.append(snapshot_record)
         elif checkpoint is not None:
             is_contradicted = True
-    if is_whole or (runs > 1 and not is_contradicted):
-        return carriers
+    if from_log_start or (sealed_transactions > 1 and not is_contradicted):
+        return snapshot_records
     return []
 
 
-def listed_work(found: FoundSnapshot, look_up: LookUp, tool_prefix: str = "", first_seq: int = 0) -> OpenWork | None:
+def fetch_snapshot_work(
+    located: LocatedSnapshot, fetch_decisions: FetchDecisions, tool_prefix: str = "", first_seq: int = 0
+) -> OpenWork | None:
     """Fetch the snapshot's decisions for matching tools, from `first_seq` on. Return None if the log disagrees."""
-    snapshot = found.snapshot
-    listed_for = {seq: entry.incarnation for entry in snapshot.entries for seq in entry.seqs}
-    read_from = found.offset
+    snapshot = located.snapshot
+    incarnation_by_seq = {seq: entry.incarnation for entry in snapshot.entries for seq in entry.seqs}
+    read_from = located.offset
     try:
-        decisions = look_up([seq for seq in snapshot.seqs_to_look_up(tool_prefix) if seq >= first_seq])
+        decisions = fetch_decisions([seq for seq in snapshot.seqs_to_look_up(tool_prefix) if seq >= first_seq])
         if snapshot.read_from_seq < snapshot.seq:
-            read_from = look_up([snapshot.read_from_seq])[0].offset
+            read_from = fetch_decisions([snapshot.read_from_seq])[0].offset
     except LogError as error:
-        log.warning("a snapshot is ignored", offset=found.offset, why=str(error))
+        log.warning("a snapshot is ignored", offset=located.offset, why=str(error))
         return None
-    if any(listed.decision.incarnation != listed_for[listed.decision.seq] for listed in decisions):
-        log.warning("a snapshot is ignored", offset=found.offset, why="it lists a decision about another call")
+    if any(committed.decision.incarnation != incarnation_by_seq[committed.decision.seq] for committed in decisions):
+        log.warning("a snapshot is ignored", offset=located.offset, why="it lists a decision about another call")
         return None
     return OpenWork(decisions, read_from)

@@ -16,10 +16,10 @@ class TimeMerge:
 
     def __init__(self, unfinished: Iterable[int]) -> None:
         self._unfinished = set(unfinished)
-        self._missing = set(self._unfinished)
+        self._blocking = set(self._unfinished)
         """Unfinished partitions with an empty buffer. Their next record could be the earliest."""
-        self._held: dict[int, deque[CommittedRecord]] = {}
-        self._held_bytes: dict[int, int] = {}
+        self._buffers: dict[int, deque[CommittedRecord]] = {}
+        self._buffered_bytes: dict[int, int] = {}
         self._heads: list[tuple[int, int]] = []
         """A heap of (timestamp_ms, partition) for the first record of each buffer."""
 
@@ -28,40 +28,40 @@ class TimeMerge:
         return frozenset(self._unfinished)
 
     @property
-    def held(self) -> bool:
+    def has_buffered(self) -> bool:
         return bool(self._heads)
 
     @property
     def partitions(self) -> tuple[int, ...]:
         """The partitions that have received a record so far."""
-        return tuple(self._held)
+        return tuple(self._buffers)
 
-    def held_of(self, partition: int) -> tuple[int, int]:
+    def get_buffer_size(self, partition: int) -> tuple[int, int]:
         """Return (record count, total value bytes) of a partition's buffer."""
-        return len(self._held.get(partition, ())), self._held_bytes.get(partition, 0)
+        return len(self._buffers.get(partition, ())), self._buffered_bytes.get(partition, 0)
 
-    def offer(self, record: CommittedRecord) -> None:
+    def add(self, record: CommittedRecord) -> None:
         """Add the next record of its partition."""
-        number = record.partition
-        queue = self._held.setdefault(number, deque())
+        partition = record.partition
+        queue = self._buffers.setdefault(partition, deque())
         if not queue:
-            heappush(self._heads, (record.timestamp_ms, number))
-            self._missing.discard(number)
+            heappush(self._heads, (record.timestamp_ms, partition))
+            self._blocking.discard(partition)
         queue.append(record)
-        self._held_bytes[number] = self._held_bytes.get(number, 0) + len(record.value or b"")
+        self._buffered_bytes[partition] = self._buffered_bytes.get(partition, 0) + len(record.value or b"")
 
-    def reached_end(self, partition: int) -> None:
+    def mark_finished(self, partition: int) -> None:
         self._unfinished.discard(partition)
-        self._missing.discard(partition)
+        self._blocking.discard(partition)
 
-    def take(self) -> Iterator[CommittedRecord]:
-        while self._heads and not self._missing:
-            _, number = heappop(self._heads)
-            queue = self._held[number]
+    def drain_ready(self) -> Iterator[CommittedRecord]:
+        while self._heads and not self._blocking:
+            _, partition = heappop(self._heads)
+            queue = self._buffers[partition]
             record = queue.popleft()
-            self._held_bytes[number] -= len(record.value or b"")
+            self._buffered_bytes[partition] -= len(record.value or b"")
             if queue:
-                heappush(self._heads, (queue[0].timestamp_ms, number))
-            elif number in self._unfinished:
-                self._missing.add(number)
+                heappush(self._heads, (queue[0].timestamp_ms, partition))
+            elif partition in self._unfinished:
+                self._blocking.add(partition)
             yield record

@@ -8,18 +8,18 @@ import yaml
 from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
-from epochfence.log.interface import BESIDE_BODIES_BYTES, INPUT_MESSAGE_MAX_BYTES, decision_message_bytes
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, max_decision_bytes
 from epochfence.wire.data_files import outcomes_topic_text, published_decisions_topic_text, topic_texts
 from epochfence.wire.schemas import INPUT_TOPICS
 
 __all__ = [
-    "BESIDE_BODIES_BYTES",
     "CALL_TOPICS",
     "DECISIONS",
     "EPOCH_TABLE",
     "INPUT_TOPICS",
+    "RECORD_OVERHEAD_BYTES",
     "SCHEMAS",
-    "BySize",
+    "ByClusterSize",
     "TopicSpec",
     "load_topic_specs",
     "topic_name",
@@ -51,25 +51,25 @@ Role = Literal[
 ]
 
 
-def needed_message_bytes(max_body_bytes: int, name: str = DECISIONS) -> int:
+def required_message_bytes(max_body_bytes: int, name: str = DECISIONS) -> int:
     """Return the smallest max.message.bytes that lets a topic hold arguments or results of this size."""
     if name in INPUT_TOPICS:
-        return min(INPUT_MESSAGE_MAX_BYTES, max_body_bytes + 2 * BESIDE_BODIES_BYTES)
-    return decision_message_bytes(max_body_bytes) if name in (DECISIONS, EPOCH_TABLE) else 2 * BESIDE_BODIES_BYTES
+        return min(INPUT_MESSAGE_MAX_BYTES, max_body_bytes + 2 * RECORD_OVERHEAD_BYTES)
+    return max_decision_bytes(max_body_bytes) if name in (DECISIONS, EPOCH_TABLE) else 2 * RECORD_OVERHEAD_BYTES
 
 
-class _TopicFilePart(BaseModel):
+class _StrictModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
-class BySize(_TopicFilePart):
+class ByClusterSize(_StrictModel):
     """A number for a cluster of one or two brokers, and one for a cluster of three or more."""
 
     laptop: int = Field(ge=1)
     cluster: int = Field(ge=1)
 
 
-class TopicSpec(_TopicFilePart):
+class TopicSpec(_StrictModel):
     """One file of topics/. `name` is without the prefix."""
 
     name: str
@@ -77,8 +77,8 @@ class TopicSpec(_TopicFilePart):
     key: str
     value: str
     partitions: int = Field(ge=1)
-    replication: BySize
-    min_insync_replicas: BySize
+    replication: ByClusterSize
+    min_insync_replicas: ByClusterSize
     writers: list[Role]
     readers: list[Role]
     describers: list[Role]
@@ -86,8 +86,10 @@ class TopicSpec(_TopicFilePart):
 
     def topic_config(self, replication: int) -> dict[str, str]:
         """Return the Kafka topic config for this replication factor."""
-        copies = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
-        return {name: _kafka_text(value) for name, value in {**self.config, "min.insync.replicas": copies}.items()}
+        min_isr = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
+        return {
+            name: _format_config_value(value) for name, value in {**self.config, "min.insync.replicas": min_isr}.items()
+        }
 
 
 @cache
@@ -101,13 +103,13 @@ def load_topic_specs() -> dict[str, TopicSpec]:
 
 
 @cache
-def outcomes_spec() -> TopicSpec:
+def load_outcomes_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish` writes."""
     return TopicSpec.model_validate(yaml.safe_load(outcomes_topic_text()))
 
 
 @cache
-def published_decisions_spec() -> TopicSpec:
+def load_published_decisions_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish --decisions` writes."""
     return TopicSpec.model_validate(yaml.safe_load(published_decisions_topic_text()))
 
@@ -119,7 +121,7 @@ def topic_name(prefix: str, name: str) -> str:
     return prefix + name
 
 
-def _kafka_text(value: str | int | float | bool) -> str:
+def _format_config_value(value: str | int | float | bool) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return str(value)

@@ -21,9 +21,9 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.log.kafka.acls_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL_ID, Right, rights_of
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
-from epochfence.log.kafka.propagation import wait_until_known
+from epochfence.log.kafka.acls_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL_ID, Acl, get_required_acls
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_response
+from epochfence.log.kafka.propagation import wait_until_propagated
 from epochfence.log.topics import Role
 
 _KINDS = {
@@ -40,13 +40,13 @@ class Grant(NamedTuple):
 
     role: Role
     principal: str
-    right: Right
+    right: Acl
 
     def to_json(self) -> dict[str, Any]:
         return {
             "role": self.role,
             "principal": self.principal,
-            "resource_type": _KINDS[self.right.kind][0].name,
+            "resource_type": _KINDS[self.right.resource_type][0].name,
             "resource_name": self.right.name,
             "pattern_type": "PREFIXED" if self.right.prefixed else "LITERAL",
             "operation": self.right.operation,
@@ -88,13 +88,13 @@ def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Gra
         Grant(role, principal, right)
         for role, all_of_it in principals.items()
         for principal in all_of_it
-        for right in rights_of(role, prefix)
+        for right in get_required_acls(role, prefix)
     ]
 
 
-def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
+def _by_resource(grants: Iterable[Grant]) -> dict[Acl, list[str]]:
     """Map each resource, represented as an ACL with an empty operation, to the operations granted on it."""
-    operations: dict[Right, list[str]] = {}
+    operations: dict[Acl, list[str]] = {}
     for right in dict.fromkeys(grant.right for grant in grants):
         operations.setdefault(right._replace(operation=""), []).append(right.operation)
     return operations
@@ -110,7 +110,7 @@ def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config:
         yield f"# {role}: {ROLES[role]}"
         alike: dict[tuple[str, bool, tuple[str, ...]], list[str]] = {}
         for resource, wanted in operations.items():
-            alike.setdefault((resource.kind, resource.prefixed, tuple(wanted)), []).append(resource.name)
+            alike.setdefault((resource.resource_type, resource.prefixed, tuple(wanted)), []).append(resource.name)
         for (kind, prefixed, wanted_), names in alike.items():
             words = [*program, "--add", "--allow-principal", principal]
             words += [word for operation in wanted_ for word in ("--operation", _camel(operation))]
@@ -134,7 +134,7 @@ def as_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
         rules = [
             {
                 "resource": {
-                    "type": _KINDS[resource.kind][2],
+                    "type": _KINDS[resource.resource_type][2],
                     "name": resource.name,
                     "patternType": "prefix" if resource.prefixed else "literal",
                 },
@@ -168,10 +168,10 @@ def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
     there = _rights_on_cluster(admin)
     lacking = {_binding(grant): grant for grant in grants if _binding(grant) not in there}
     if lacking:
-        for binding, made in admin.create_acls(list(lacking), request_timeout=ANSWER_TIMEOUT_S).items():
-            wait(f"give {binding.principal} {lacking[binding].right}", made, "ALTER on the cluster")
+        for binding, made in admin.create_acls(list(lacking), request_timeout=RESPONSE_TIMEOUT_S).items():
+            wait_for_response(f"give {binding.principal} {lacking[binding].right}", made, "ALTER on the cluster")
         # librdkafka cannot target a specific broker with this request, so other brokers may still lag afterwards.
-        wait_until_known(lambda: lacking.keys() <= _rights_on_cluster(admin))
+        wait_until_propagated(lambda: lacking.keys() <= _rights_on_cluster(admin))
     return list(lacking.values())
 
 
@@ -187,13 +187,13 @@ def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
         AclOperation.ANY,
         AclPermissionType.ALLOW,
     )
-    listed = admin.describe_acls(anything, request_timeout=ANSWER_TIMEOUT_S)
-    return set(wait("read the ACLs on the cluster", listed, "DESCRIBE on the cluster"))
+    listed = admin.describe_acls(anything, request_timeout=RESPONSE_TIMEOUT_S)
+    return set(wait_for_response("read the ACLs on the cluster", listed, "DESCRIBE on the cluster"))
 
 
 def _binding(grant: Grant) -> AclBinding:
     right = grant.right
     pattern = ResourcePatternType.PREFIXED if right.prefixed else ResourcePatternType.LITERAL
     operation = AclOperation[right.operation]
-    kind = _KINDS[right.kind][0]
+    kind = _KINDS[right.resource_type][0]
     return AclBinding(kind, right.name, pattern, grant.principal, "*", operation, AclPermissionType.ALLOW)

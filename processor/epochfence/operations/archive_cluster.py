@@ -28,10 +28,16 @@ from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError
 from epochfence.log import archive_marks, open_work
-from epochfence.log.interface import LogRecord, further_back
-from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, ask, no_answer, wait
-from epochfence.log.kafka.archive_location import note_key
+from epochfence.log.interface import LogRecord, iter_search_starts
+from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
+from epochfence.log.kafka.admin_requests import (
+    RESPONSE_TIMEOUT_S,
+    call_kafka,
+    no_response_error,
+    translate_kafka_error,
+    wait_for_response,
+)
+from epochfence.log.kafka.archive_location import archive_location_key
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, sender_config
 from epochfence.log.topics import SCHEMAS
@@ -108,14 +114,16 @@ class ClusterArchiver:
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
         """Archive the old records. `without_bodies` also erases call arguments and results from the segments."""
-        refuse_without("archiver", missing_rights(self._admin, "archiver", self._log.prefix, [TOPIC]))
+        raise_for_missing_acls("archiver", find_missing_acls(self._admin, "archiver", self._log.prefix, [TOPIC]))
         self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
         with self._segments.locked():
             # Check again under the lock: another run may have finished in the meantime.
             self._segments.refuse_other_folder(self._noted)
             progress("reading the table")
             count = self._facts.partition_count
-            broker_ms = self._decide([archive_marks.question(number, count, now_ms) for number in range(count)])
+            broker_ms = self._decide(
+                [archive_marks.build_archive_query(number, count, now_ms) for number in range(count)]
+            )
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             done = Archived(min(now_ms, broker_ms) - self._older_than_ms)
             if needs := self._needs_of_open_work(done.before_ms):
@@ -126,7 +134,9 @@ class ClusterArchiver:
             done.decisions = sum(cut.decisions for cut in cuts.values())
             done.held_by = _held_by(needs, cuts.values())
             stated = {number: cut.checkpoint for number, cut in cuts.items() if cut.checkpoint is not None}
-            self._send_events([archive_marks.question(number, count, now_ms, cut) for number, cut in stated.items()])
+            self._send_events(
+                [archive_marks.build_archive_query(number, count, now_ms, cut) for number, cut in stated.items()]
+            )
             limits = {number: cut.to for number, cut in cuts.items()}
             while (path := self._segments.write_next(limits, self._extents(), progress)) is not None:
                 done.segments.append(path)
@@ -137,7 +147,7 @@ class ClusterArchiver:
 
     # ---- Choosing the cuts -------------------------------------------------------------------------------------------
 
-    def _needs_of_open_work(self, wanted_ms: int) -> list[open_work.Need]:
+    def _needs_of_open_work(self, wanted_ms: int) -> list[open_work.RetentionNeed]:
         """Return the open calls that depend on records from before `cutoff_ms`, oldest dependency first."""
         open_calls: dict[str, CallRecord] = {}
         retention_ms = 0
@@ -150,14 +160,18 @@ class ClusterArchiver:
             elif record.value is not None and (call := self._call_in(number, record)).closed_at_ms is None:
                 open_calls[key] = call
         # Second pass: load only the records that the open calls depend on.
-        wanted = {key for call in open_calls.values() for key in open_work.keys_to_look_up(call)}
+        wanted = {key for call in open_calls.values() for key in open_work.get_dependency_keys(call)}
         table: dict[str, CallRecord] = {}
         for number, record in self._rows_of_all_tables() if wanted else ():
             if (key := (record.key or b"").decode(errors="replace")) in wanted:
                 table.pop(key, None)
                 if record.value is not None:
                     table[key] = self._call_in(number, record)
-        return [need for need in open_work.needs(open_calls.values(), table, retention_ms) if need.since_ms < wanted_ms]
+        return [
+            need
+            for need in open_work.find_retention_needs(open_calls.values(), table, retention_ms)
+            if need.since_ms < wanted_ms
+        ]
 
     def _rows_of_all_tables(self) -> Iterator[tuple[int, LogRecord]]:
         topic = self._facts.table_topic
@@ -286,7 +300,7 @@ class ClusterArchiver:
         """Return whether the table's latest checkpoint covers the input record at `offset`."""
         history, table = self._log.partition(number), self._facts.table_topic
         bounds = history.bounds(table)
-        for start in further_back(bounds):
+        for start in iter_search_starts(bounds):
             if found := [one for one in history.read(table, start, bounds.high_watermark) if one.key == CHECKPOINT_KEY]:
                 last = self._checkpoint(number, found[-1])
                 return last is not None and any(at.topic == topic and at.next_offset > offset for at in last.inputs)
@@ -301,13 +315,15 @@ class ClusterArchiver:
         for topic, key, value in records:
             number = 0 if topic == SCHEMAS else partition_of(key, self._facts.partition_count)
             produce = partial(self._producer.produce, self._log.prefix + topic, value, key, number)
-            ask(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
+            call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
             self._producer.poll(0)
-        if unanswered := ask("write to the log", lambda: self._producer.flush(ANSWER_TIMEOUT_S)):
-            raise no_answer("write to the log", f"{unanswered} records not acknowledged")
+        if unanswered := call_kafka("write to the log", lambda: self._producer.flush(RESPONSE_TIMEOUT_S)):
+            raise no_response_error("write to the log", f"{unanswered} records not acknowledged")
         for error, message in reports:
             if error is not None:
-                raise as_person_reads(f"write to {message.topic()}", error, f"WRITE on the topic {message.topic()}")
+                raise translate_kafka_error(
+                    f"write to {message.topic()}", error, f"WRITE on the topic {message.topic()}"
+                )
         return [message for _, message in reports]
 
     # ---- Segments ----------------------------------------------------------------------------------------------------
@@ -326,7 +342,7 @@ class ClusterArchiver:
     def _delete(self, path: Path, progress: Progress) -> None:
         """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
         if self._noted != self._segments.folder:
-            self._send([(SCHEMAS, note_key(self._facts).encode(), bytes(self._segments.folder))])
+            self._send([(SCHEMAS, archive_location_key(self._facts).encode(), bytes(self._segments.folder))])
             self._noted = self._segments.folder
         segment = ExportSource(path)
         for number in self._log.partitions:
@@ -334,8 +350,10 @@ class ClusterArchiver:
                 progress(f"segment {path.name}, partition {number}: deleting from {topic}")
                 if end > self._log.partition(number).bounds(topic).earliest:
                     asked = [TopicPartition(topic, number, end)]
-                    [future] = self._admin.delete_records(asked, request_timeout=ANSWER_TIMEOUT_S).values()
-                    wait(f"delete old records of {topic}[{number}]", future, f"DELETE on the topic {topic}")
+                    [future] = self._admin.delete_records(asked, request_timeout=RESPONSE_TIMEOUT_S).values()
+                    wait_for_response(
+                        f"delete old records of {topic}[{number}]", future, f"DELETE on the topic {topic}"
+                    )
 
 
 def _need_of(record: CallRecord) -> _CutLimit:
@@ -349,6 +367,6 @@ def _need_of(record: CallRecord) -> _CutLimit:
     return _CutLimit(offset=record.incarnation)
 
 
-def _held_by(needs: Iterable[open_work.Need], cuts: Iterable[_Cut]) -> list[str]:
+def _held_by(needs: Iterable[open_work.RetentionNeed], cuts: Iterable[_Cut]) -> list[str]:
     in_tables = (key.removeprefix(ledgers.key_in_table("")) for cut in cuts for key in cut.held_by)
     return list(dict.fromkeys([*(need.call_id for need in needs), *in_tables]))

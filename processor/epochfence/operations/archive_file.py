@@ -25,10 +25,10 @@ from epochfence.engine.file.archiving import find_open_call_dependencies, find_s
 from epochfence.engine.file.decider import to_steady_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archived, messages
-from epochfence.log.file.archived import OrderResult
+from epochfence.log.file.archived import ArchiveCommandResult
 from epochfence.log.file.database import FORMAT, LogFile
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import address_of
+from epochfence.log.file.paths import to_file_address
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.operations.archive_folder import Archived, Progress, SegmentWriter, checkpoints_in, require_age
@@ -36,7 +36,7 @@ from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 
-Order = Callable[[bytes, bytes], OrderResult]
+Order = Callable[[bytes, bytes], ArchiveCommandResult]
 """Runs a command in the processor, given its name and its JSON arguments."""
 
 _DROP_DECISIONS = 1_000
@@ -59,8 +59,10 @@ class FileArchiver:
         self._path, self._older_than_ms = path, older_than_ms
         self._log = LogFile(path, prefix=prefix)
         if self._log.format < FORMAT:
-            raise UsageError(f"{path} has the format of 0.2.0: run `epochfence compact --log {address_of(path)}` first")
-        self._numbers = range(self._log.facts.partition_count)
+            raise UsageError(
+                f"{path} has the format of 0.2.0: run `epochfence compact --log {to_file_address(path)}` first"
+            )
+        self._numbers = range(self._log.topic_metadata.partition_count)
         self._archive = FileSource(path)
         self._decoder = OutputDecoder(self._archive.lookup)
         self._segments = SegmentWriter(self._archive, folder)
@@ -71,7 +73,7 @@ class FileArchiver:
 
     def parameters(self) -> Parameters | None:
         """Return the parameters that the processor last ran with, or None if it has decided nothing yet."""
-        rows = [row for n in self._numbers for row in self._log.in_table(n, '"key" = ?', CHECKPOINT_KEY)]
+        rows = [row for n in self._numbers for row in self._log.query_table(n, '"key" = ?', CHECKPOINT_KEY)]
         last = max((self._decoder.checkpoint(row[1]) for row in rows), key=lambda one: one.stream_time_ms, default=None)
         return None if last is None else Parameters(last.retention_ms, last.max_body_bytes)
 
@@ -89,7 +91,7 @@ class FileArchiver:
         done.delayed = sum(self._log.count_closed_between(n, forget_ms, now_ms - age_ms) for n in self._numbers)
         done.clock_step_ms = now_ms - steady_ms
         for number in self._numbers:
-            done.decisions += self._log.since("decisions", number, done.before_ms) - self._begin(number)
+            done.decisions += self._log.find_offset_by_time("decisions", number, done.before_ms) - self._begin(number)
         return done
 
     def _held_by(self, wanted_ms: int) -> list[str]:
@@ -97,7 +99,9 @@ class FileArchiver:
 
         These are closed calls with a late effect, and open calls that depend on records from before `cutoff_ms`.
         """
-        rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
+        rows = [
+            row for n in self._numbers for row in self._log.query_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)
+        ]
         late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
         return [
             call_id for _, call_id in sorted([*late, *find_open_call_dependencies(self._log, self._decoder, wanted_ms)])
@@ -105,13 +109,13 @@ class FileArchiver:
 
     def _not_over(self, wanted_ms: int) -> list[str]:
         not_closed = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
-        calls = (self._decoder.record(row[1]) for n in self._numbers for row in self._log.in_table(n, *not_closed))
+        calls = (self._decoder.record(row[1]) for n in self._numbers for row in self._log.query_table(n, *not_closed))
         return [
             call_id for at_ms, call_id in sorted((one.opened_at_ms, one.call_id) for one in calls) if at_ms < wanted_ms
         ]
 
     def _begin(self, number: int) -> int:
-        return self._log.begin("decisions", number)
+        return self._log.start_offset("decisions", number)
 
     def run(
         self, order: Order, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False
@@ -122,8 +126,8 @@ class FileArchiver:
             # Check again under the lock: another run may have finished in the meantime.
             segments.refuse_other_folder(self._archive.archive_directory)
             progress("forgetting old calls")
-            forget = archived.order_text(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
-            while order(archived.FORGET, forget).has_more:
+            forget = archived.encode_command_arguments(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
+            while order(archived.EXPIRE, forget).has_more:
                 pass
             done = replace(self.plan(now_ms), decisions=0)
             self._sweep(order)
@@ -136,7 +140,7 @@ class FileArchiver:
             if without_bodies:
                 segments.erase_bodies(done.before_ms, progress)
         progress("shortening the file")
-        while order(archived.SHRINK, archived.order_text()).has_more:
+        while order(archived.SHRINK, archived.encode_command_arguments()).has_more:
             pass
         if without_bodies:
             progress("writing the file again")
@@ -145,7 +149,7 @@ class FileArchiver:
         return done
 
     def _write_anew(self, order: Order) -> None:
-        step, until_s = order(archived.WRITE_ANEW, archived.order_text()), time.monotonic() + _READERS_S
+        step, until_s = order(archived.VACUUM, archived.encode_command_arguments()), time.monotonic() + _READERS_S
         while step.has_more:
             if time.monotonic() > until_s:
                 raise ClusterError(
@@ -153,19 +157,23 @@ class FileArchiver:
                     "-wal: run the command again when that program has ended"
                 )
             time.sleep(0.2)
-            step = order(archived.EMPTY_WAL, archived.order_text())
+            step = order(archived.TRUNCATE_WAL, archived.encode_command_arguments())
 
     def _sweep(self, order: Order) -> None:
         """Delete the records that earlier runs retained for the table and that it no longer needs."""
         for number in self._numbers:
             for topic in PACKED_TOPICS:
-                step = OrderResult(self._log.begin(topic, number) > 0)
+                step = ArchiveCommandResult(self._log.start_offset(topic, number) > 0)
                 while step.has_more:
-                    step = order(archived.SWEEP, archived.order_text(number=number, topic=topic, start=step.result))
+                    step = order(
+                        archived.SWEEP, archived.encode_command_arguments(number=number, topic=topic, start=step.result)
+                    )
 
     def _limit(self, number: int, before_ms: int) -> int:
         """Return the `decisions` offset to archive up to. The last transaction stays, because startup needs it."""
-        return min(self._log.since("decisions", number, before_ms), self._log.end("decisions", number) - 1)
+        return min(
+            self._log.find_offset_by_time("decisions", number, before_ms), self._log.end_offset("decisions", number) - 1
+        )
 
     def _delete(self, path: Path, order: Order, progress: Progress) -> int:
         """Delete a segment's records from the log, and return the number of decisions deleted."""
@@ -176,7 +184,9 @@ class FileArchiver:
             end = self._segments.compare(path, segment, number)[segment.facts.decisions_topic]
             steps = [(begin, ""), *self._steps(number, begin, end)]
             for to, chain in steps:
-                order(archived.DROP, archived.order_text(number=number, to=to, chain=chain, folder=folder))
+                order(
+                    archived.DROP, archived.encode_command_arguments(number=number, to=to, chain=chain, folder=folder)
+                )
             deleted += steps[-1][0] - begin
         return deleted
 
@@ -194,24 +204,26 @@ def orders_to_processor(path: Path, settings: Settings, last: Parameters | None)
     A new processor inherits `last_parameters` unless `settings` sets them explicitly. Otherwise, running `archive`
     without the application's settings would change the log's retention.
     """
-    options = ProcessorOptions.of(settings)
+    options = ProcessorOptions.from_settings(settings)
     if last is not None:
         unset = {name: getattr(last, name) for name in {"retention_ms", "max_body_bytes"} - settings.model_fields_set}
         options = options._replace(parameters=options.parameters._replace(**unset))
 
-    def order(word: bytes, value: bytes) -> OrderResult:
+    def order(word: bytes, value: bytes) -> ArchiveCommandResult:
         # Connect once per command, because the processor streams all decisions to every connected client.
         with closing(connect_to_processor(path, options)) as connection:
-            arrived = messages.Messages()
+            arrived = messages.MessageParser()
             try:
-                connection.settimeout(None if word == archived.WRITE_ANEW else _ANSWER_S)
-                connection.sendall(messages.said(messages.EventToAppend(0, archived.ORDER, word, value)))
+                connection.settimeout(None if word == archived.VACUUM else _ANSWER_S)
+                connection.sendall(
+                    messages.encode_append(messages.EventToAppend(0, archived.ARCHIVE_COMMAND, word, value))
+                )
                 while piece := connection.recv(1 << 18):
-                    for message in arrived.of(piece):
-                        if isinstance(message, messages.Taken):
+                    for message in arrived.feed(piece):
+                        if isinstance(message, messages.AppendAck):
                             # The acknowledgement reuses `partition` for `has_more`, and `offset` for the result.
-                            return OrderResult(bool(message.partition), message.offset)
-                        if isinstance(message, messages.Refused):
+                            return ArchiveCommandResult(bool(message.partition), message.offset)
+                        if isinstance(message, messages.AppendNack):
                             raise message.error
             except OSError:
                 pass

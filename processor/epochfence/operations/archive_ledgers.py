@@ -20,7 +20,7 @@ from epochfence.protocol.ledgers import LedgerAnswer
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import OutputDecoder
 
-_CARRIED = tuple(map(ledgers.key_in_table, (archive_marks.KEY_LEDGERS, archive_marks.CONVERSATION_LEDGERS)))
+_CARRIED = tuple(map(ledgers.key_in_table, (archive_marks.KEY_LEDGER_PREFIX, archive_marks.CONVERSATION_LEDGER_PREFIX)))
 
 
 class Carry(NamedTuple):
@@ -76,7 +76,7 @@ class OldLedgers:
             # Only the ledger's newest entry can trigger a carryover.
             if answer.ledger.newest_seq != record.commit_seq:
                 continue
-            if (ledgers.PREFIX + answer.name).startswith(archive_marks.KEY_LEDGERS):
+            if (ledgers.PREFIX + answer.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
                 self.carries.append(Carry(record, answer.name, answer.body))
             elif at_ms < idle_since_ms and record.call_id not in with_a_call:
                 self.carries.append(Carry(record, answer.name, archive_marks.ARCHIVE_MARK))

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from epochfence.engine.file.table import parse_input_ends, parse_table_row
 from epochfence.errors import UsageError
-from epochfence.log.file.database import LogFile, errors_named
-from epochfence.log.file.file_system_checks import refuse_unfit
+from epochfence.log.file.database import LogFile, translate_file_errors
+from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.wire.codec import OutputDecoder
 
 _ROUNDS_AT_ONCE = 32
@@ -32,11 +32,11 @@ class Sizes(NamedTuple):
 @contextmanager
 def alone_with(path: Path) -> Iterator[None]:
     """Hold the processor's lock on the log. Raises UsageError if it is taken, or if `path` cannot hold a log."""
-    refuse_unfit(path)
-    with errors_named(path):
-        lock = ProcessorLock.take(path)
+    validate_log_path(path)
+    with translate_file_errors(path):
+        lock = ProcessorLock.try_acquire(path)
     if lock is None:
-        process = processor_at(path)
+        process = fetch_processor_pid(path)
         holder = "another command works on" if process is None else f"a processor (process {process}) decides on"
         raise UsageError(f"{holder} {path}: end the programs that use it first, and wait five seconds")
     try:
@@ -57,7 +57,7 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
         before = log.size_bytes
         with log.transaction():
             log.upgrade()
-        for number in range(log.facts.partition_count):
+        for number in range(log.topic_metadata.partition_count):
             progress(f"partition {number}: its table")
             _shorten_table(log, number, decoder)
             progress(f"partition {number}: its records")
@@ -66,13 +66,13 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
                 with log.transaction():
                     has_more = all(log.pack(number, partial(parse_input_ends, decoder)) for _ in range(_ROUNDS_AT_ONCE))
         progress("writing the file again")
-        log.write_anew()
+        log.vacuum()
         return Sizes(before, log.size_bytes)
 
 
 def _shorten_table(log: LogFile, number: int, decoder: OutputDecoder) -> None:
     start = 0
-    while rows := list(log.table_rows(number, start, _ROWS_AT_ONCE)):
+    while rows := list(log.read_table(number, start, _ROWS_AT_ONCE)):
         with log.transaction():
-            log.shorten_table(number, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
+            log.deduplicate_table(number, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
         start = rows[-1][0] + 1

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from confluent_kafka import IsolationLevel, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait
-from epochfence.log.kafka.group_requests import committed_offsets, request_description
+from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait_for_response
+from epochfence.log.kafka.group_requests import describe_group, fetch_committed_offsets
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 
 InputPlace = tuple[str, int]
@@ -56,19 +56,19 @@ def has_members(admin: AdminClient, group: str) -> bool:
 def _ask_about(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
     """Retry transport errors, which librdkafka reports if it picks a connection that is being closed as idle."""
     for _ in range(_TRIES):
-        asked = request_description(admin, group)
+        asked = describe_group(admin, group)
         if not failed_with(asked, KafkaError._TRANSPORT):
             break
     return asked
 
 
 def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> ConsumerGroupDescription:
-    return wait(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
+    return wait_for_response(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
 
 
 def offsets_of(admin: AdminClient, config: dict[str, Any], places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
     """Fetch each partition's offsets. `config` comes from `group_offsets_config`. Raises ClusterError."""
-    committed = {(place.topic, place.partition): place.offset for place in committed_offsets(config, places)}
+    committed = {(place.topic, place.partition): place.offset for place in fetch_committed_offsets(config, places)}
     earliest = _ends(admin, places, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
     stable = _ends(admin, places, _LATEST, IsolationLevel.READ_COMMITTED)
     high_watermarks = _ends(admin, places, _LATEST, IsolationLevel.READ_UNCOMMITTED)

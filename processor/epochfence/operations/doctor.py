@@ -20,18 +20,18 @@ from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.process.status_server import parse_worker_address
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import TOPICS, LogFile
-from epochfence.log.file.file_system_checks import refuse_unfit
-from epochfence.log.file.paths import address_of, is_file, path_of
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.file_system_checks import validate_log_path
+from epochfence.log.file.paths import is_file_address, resolve_log_path, to_file_address
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
-from epochfence.log.kafka.extra_partitions import extra_partitions
+from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.open_transactions import OpenTransaction
 from epochfence.log.kafka.options import group_offsets_config, reader_config
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.topic_facts import topic_facts
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.operations.consumer_group_lag import (
     InputPlace,
     Offsets,
@@ -75,12 +75,12 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     examination = Examination(bootstrap, {"hot_path": get_hot_path_mode()})
-    if is_file(bootstrap):
-        _examine_file(settings, path_of(bootstrap), examination, whole_file)
+    if is_file_address(bootstrap):
+        _examine_file(settings, resolve_log_path(bootstrap), examination, whole_file)
         return examination
     admin = open_admin(settings, bootstrap)
     # Called for validation only: an invalid setting should raise rather than become a finding.
-    TopicNeeds.of(settings)
+    TopicRequirements.from_settings(settings)
     has_coordinators = examine_needs(admin, settings, bootstrap, examination)
     is_fit = examination.well
     refuse_missing_rights(admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,))
@@ -89,7 +89,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     if not has_coordinators:
         return examination
     try:
-        facts = topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix, refuse_copy=True)
+        facts = fetch_topic_metadata(admin, reader_config(settings, bootstrap), settings.topic_prefix, reject_copy=True)
     except LogError as error:
         examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
         return examination
@@ -133,7 +133,7 @@ def _examine_twice(
     examination.facts["lag"] = [_lag_json(place, offsets) for place, offsets in sorted(after.items())]
     examination.facts["transactions"] = [transaction._asdict() for transaction in open_after]
     # If partitions were added later, the assignor splits the inputs, and only `tool-calls` determines ownership.
-    if extra_partitions(admin, facts):
+    if find_extra_partitions(admin, facts):
         inputs = [place for place in inputs if place.topic == facts.input_topics[0]]
     examination.add(examine_members(group, described, inputs))
     examination.add(examine_deleted(after))
@@ -250,26 +250,29 @@ def _examine_file(settings: Settings, path: Path, examination: Examination, whol
         examination.facts["file"] = {
             "bytes": path.stat().st_size,
             "free_bytes": shutil.disk_usage(path.parent).free,
-            "processor": processor_at(path),
-            "records": {topic: sum(log.end(topic, n) for n in range(log.facts.partition_count)) for topic in TOPICS},
+            "processor": fetch_processor_pid(path),
+            "records": {
+                topic: sum(log.end_offset(topic, n) for n in range(log.topic_metadata.partition_count))
+                for topic in TOPICS
+            },
         }
         examination.add(_place(path, examination.facts["file"]["free_bytes"]))
         is_searched = whole or path.stat().st_size <= _SEARCHED_BYTES
         if not is_searched:
             sentence = "it is large, so it was not searched for damage: `epochfence doctor --whole-file` does that"
             examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), sentence)])
-        damage = log.damage() if is_searched else ""
+        damage = log.check_integrity() if is_searched else ""
         if damage:
             sentence = f"SQLite finds damage ({damage}): restore it from a copy, or export what can be read"
             examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), sentence)])
             return
-    examination.add(examine_waiting_calls(settings, address_of(path), wall_clock_ms()))
-    examination.add(examine_rejected_inputs(settings, address_of(path), wall_clock_ms()))
+    examination.add(examine_waiting_calls(settings, to_file_address(path), wall_clock_ms()))
+    examination.add(examine_rejected_inputs(settings, to_file_address(path), wall_clock_ms()))
 
 
 def _place(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
     try:
-        refuse_unfit(path)
+        validate_log_path(path)
     except UsageError as error:
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
     if free_bytes < _LITTLE_ROOM_BYTES:

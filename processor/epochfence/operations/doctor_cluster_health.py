@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
 
-from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, missing_rights, refuse_without, rights_of
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, look_up, wait
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, find_missing_acls, get_required_acls, raise_for_missing_acls
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, fetch_offset_info, wait_for_response
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.topic_requirements import TUNING, TopicNeeds
+from epochfence.log.kafka.topic_requirements import TUNING_SETTINGS, TopicRequirements
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
@@ -26,14 +26,16 @@ def refuse_missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Se
 
     The operator's WRITE ACLs are skipped, because only `resolve` needs them.
     """
-    for_resolve = {right for right in rights_of("operator", prefix) if right.operation == "WRITE"}
-    refuse_without(role, [right for right in missing_rights(admin, role, prefix, kinds) if right not in for_resolve])
+    for_resolve = {right for right in get_required_acls("operator", prefix) if right.operation == "WRITE"}
+    raise_for_missing_acls(
+        role, [right for right in find_missing_acls(admin, role, prefix, kinds) if right not in for_resolve]
+    )
 
 
 def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, examination: Examination) -> None:
     """Add the cluster's findings to `report`. Raises ClusterError if no broker responds."""
-    described = wait("describe the cluster", admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S))
-    metadata = ask(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S))
+    described = wait_for_response("describe the cluster", admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT_S))
+    metadata = call_kafka(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S))
     controller = described.controller
     examination.facts["brokers"] = sorted(metadata.brokers)
     examination.facts["controller"] = None if controller is None else controller.id
@@ -46,10 +48,14 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
             examination.add(_copies(metadata.topics[topic], settings.topic_prefix))
     examination.add(_internal_topics(metadata))
     prefix = settings.topic_prefix
-    compared = compare_topics(admin, reader_config(settings, bootstrap), prefix, needs=TopicNeeds.of(settings))
+    compared = compare_topics(
+        admin, reader_config(settings, bootstrap), prefix, requirements=TopicRequirements.from_settings(settings)
+    )
     examination.add(_difference(difference, prefix) for difference in compared.differences if not difference.is_schema)
     examination.add(_missing_schemas([difference for difference in compared.differences if difference.is_schema]))
-    examination.add(Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", note) for note in compared.notes())
+    examination.add(
+        Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", note) for note in compared.format_warnings()
+    )
     examination.add(_clocks(admin, metadata, settings.topic_prefix))
 
 
@@ -104,8 +110,8 @@ def _internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
 
 
 def _difference(difference: TopicDifference, prefix: str) -> Diagnosis:
-    harmless = Severity.NOTE if difference.what in TUNING else Severity.WARNING
-    severity = Severity.CRITICAL if difference.stops_processor(prefix) else harmless
+    harmless = Severity.NOTE if difference.what in TUNING_SETTINGS else Severity.WARNING
+    severity = Severity.CRITICAL if difference.blocks_startup(prefix) else harmless
     sentence = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
     return Diagnosis(severity, DiagnosisKind.TOPIC, difference.topic, sentence)
 
@@ -139,7 +145,7 @@ def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Itera
     if not asked:
         return
     ahead_ms: dict[int, int] = {}
-    for place, newest in look_up("ask for the newest records of the inputs", admin, asked).items():
+    for place, newest in fetch_offset_info("ask for the newest records of the inputs", admin, asked).items():
         leader = metadata.topics[place.topic].partitions[place.partition].leader
         ahead_ms[leader] = max(ahead_ms.get(leader, 0), newest.timestamp - wall_clock_ms())
     for broker, by_ms in sorted(ahead_ms.items()):

@@ -7,12 +7,12 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError, UsageError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, failed_with
-from epochfence.log.kafka.broker_requirements import VERIFICATION, broker_faults, broker_settings
-from epochfence.log.kafka.group_requests import request_description
-from epochfence.log.kafka.open_transactions import CannotAskError, Quota, TransactionWitness
-from epochfence.log.kafka.topic_requirements import TopicNeeds
-from epochfence.log.kafka.topic_setup import try_missing_topics
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, failed_with
+from epochfence.log.kafka.broker_requirements import VERIFICATION_SETTING, fetch_broker_settings, find_broker_faults
+from epochfence.log.kafka.group_requests import describe_group
+from epochfence.log.kafka.open_transactions import CannotAskError, Quota, TransactionInspector
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.log.kafka.topic_setup import validate_topic_creation
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.settings import Settings
 
@@ -32,27 +32,25 @@ _SHOWN_QUOTAS = 5
 
 def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examination: Examination) -> bool:
     """Add findings to `report`, and return whether the group and transaction checks can run."""
-    shown = broker_settings(admin)
-    topics = ask(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
-    faults = list(broker_faults(shown, settings, topics))
-    examination.add(
-        Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {f.broker}", f.sentence) for f in faults
-    )
-    if not all(VERIFICATION in values for values in shown.values()):
+    shown = fetch_broker_settings(admin)
+    topics = call_kafka(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S)).topics
+    faults = list(find_broker_faults(shown, settings, topics))
+    examination.add(Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {f.broker}", f.message) for f in faults)
+    if not all(VERIFICATION_SETTING in values for values in shown.values()):
         sentence = (
-            f"{VERIFICATION} is not known, because the brokers do not show it to this user. It must be true, which is "
+            f"{VERIFICATION_SETTING} is not known, because the brokers do not show it to this user. It must be true, which is "
             "the default from Kafka 3.6 on"
         )
         examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "brokers", sentence)])
     examination.add(_refused_topics(admin, settings, bootstrap))
-    if any(fault.stops_all for fault in faults):
+    if any(fault.is_fatal for fault in faults):
         return False
     try:
-        with TransactionWitness(settings, bootstrap) as witness:
-            quotas = witness.quotas()
+        with TransactionInspector(settings, bootstrap) as witness:
+            quotas = witness.fetch_quotas()
             examination.add(examine_quotas(quotas, str(settings.kafka.get("client.id", "rdkafka"))))
             # Prefer a broker that returned its config, since it is known to respond.
-            newest = witness.newest_requests(max(shown, key=lambda number: bool(shown[number])))
+            newest = witness.fetch_max_api_versions(max(shown, key=lambda number: bool(shown[number])))
             lacks = list(examine_requests(newest)) or list(_coordinators(admin, settings, witness))
     except CannotAskError as error:
         sentence = f"its support for transactions and its quotas could not be checked ({error})"
@@ -64,7 +62,7 @@ def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examin
 
 def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Diagnosis]:
     try:
-        try_missing_topics(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
+        validate_topic_creation(admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings))
     except AccessError:
         # The topics are presumably created by another principal.
         return
@@ -83,7 +81,7 @@ def examine_requests(newest: Mapping[int, int]) -> Iterator[Diagnosis]:
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", sentence)
 
 
-def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWitness) -> Iterator[Diagnosis]:
+def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionInspector) -> Iterator[Diagnosis]:
     deadline = time.monotonic() + _COORDINATOR_WITHIN_S
     while not witness.has_coordinator():
         if time.monotonic() > deadline:
@@ -91,7 +89,7 @@ def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionWi
             break
         time.sleep(0.2)
     group = f"{settings.topic_prefix}processor"
-    described = request_description(admin, group, _COORDINATOR_WITHIN_S)
+    described = describe_group(admin, group, _COORDINATOR_WITHIN_S)
     if any(failed_with(described, code) for code in (KafkaError._TIMED_OUT, KafkaError.COORDINATOR_NOT_AVAILABLE)):
         yield _no_coordinator("groups", "__consumer_offsets", "offsets.topic")
 

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 
 from confluent_kafka import TopicPartition
 
-from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, TransactionWitness
+from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, TransactionInspector
 from epochfence.log.kafka.open_transactions import Quota as Quota  # re-exports for 0.5.0 and earlier
-from epochfence.log.kafka.open_transactions import security_of as security_of
+from epochfence.log.kafka.open_transactions import translate_security_config as translate_security_config
 from epochfence.operations.consumer_group_lag import InputPlace, Offsets, timeouts_behind
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.settings import Settings
@@ -30,8 +30,8 @@ def open_transactions(
 ) -> tuple[list[OpenTransaction], str | None]:
     """Return (open transactions, None), or ([], error message) if they cannot be listed."""
     try:
-        with TransactionWitness(settings, bootstrap) as witness:
-            return witness.open_on(places), None
+        with TransactionInspector(settings, bootstrap) as witness:
+            return witness.list_open_transactions(places), None
     except CannotAskError as error:
         return [], str(error)
 

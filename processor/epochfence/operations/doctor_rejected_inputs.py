@@ -10,7 +10,7 @@ from epochfence.audit.archive import open_source_log
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.errors import LogError
-from epochfence.log.choice import options_of
+from epochfence.log.choice import format_log_options
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
@@ -49,5 +49,5 @@ def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> It
         EffectState.NO_CALL: Severity.NOTE,
     }
     results = topic_name(settings.topic_prefix, "results")
-    for state, warning in found.format_warnings(options_of(settings, address)):
+    for state, warning in found.format_warnings(format_log_options(settings, address)):
         yield Diagnosis(severities[state], DiagnosisKind.REJECTED_SUCCESSES, results, warning)

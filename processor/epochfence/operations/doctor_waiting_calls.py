@@ -20,7 +20,7 @@ from epochfence.audit.report import Report, make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.call_view.dispatches import waits_for_compensator
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.choice import options_of
+from epochfence.log.choice import format_log_options
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
@@ -121,7 +121,9 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_CallSummary], top
         Severity.CRITICAL,
         DiagnosisKind.MAY_STAND,
         topic,
-        format_alert(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
+        format_alert(
+            tools, flagged, _without_undo(settings, bootstrap, calls), format_log_options(settings, bootstrap)
+        ),
     )
     if report is None:
         return

@@ -16,7 +16,7 @@ from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.import_targets import find_kafka_import_blocker
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file.history import REGISTRY_KEY
+from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.interface import LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, SCHEMAS
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -127,7 +127,7 @@ class ImportSource:
         return {
             key: value
             for key, value in newest.items()
-            if key and value is not None and not key.startswith(REGISTRY_KEY)
+            if key and value is not None and not key.startswith(REGISTRY_KEY_PREFIX)
         }
 
     def _decision(self, value: bytes, facts: TopicFacts) -> bytes:

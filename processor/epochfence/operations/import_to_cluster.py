@@ -17,12 +17,12 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from epochfence.audit.import_targets import count_skipped_offsets
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, wait
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.consumer_group_lag import has_members
 from epochfence.operations.import_source import ImportSource
@@ -43,7 +43,7 @@ class ClusterImport:
         self._prefix = settings.topic_prefix
         self._admin = open_admin(settings, bootstrap)
         reader = reader_config(settings, bootstrap)
-        self._facts = topic_facts(self._admin, reader, self._prefix)
+        self._facts = fetch_topic_metadata(self._admin, reader, self._prefix)
         self._histories = [
             KafkaHistory(n, self._admin, reader, lambda: False) for n in range(self._facts.partition_count)
         ]
@@ -66,9 +66,9 @@ class ClusterImport:
     def _was_begun(self) -> bool:
         """Return whether an unfinished import left any topic set to CreateTime."""
         asked = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMED]
-        for topic, future in self._admin.describe_configs(asked, request_timeout=ANSWER_TIMEOUT_S).items():
+        for topic, future in self._admin.describe_configs(asked, request_timeout=RESPONSE_TIMEOUT_S).items():
             needs = f"DESCRIBE_CONFIGS on the topic {topic.name}"
-            entry = wait(f"ask for the settings of {topic.name}", future, needs).get(_TYPE)
+            entry = wait_for_response(f"ask for the settings of {topic.name}", future, needs).get(_TYPE)
             if entry is not None and entry.value == "CreateTime":
                 return True
         return False
@@ -119,7 +119,9 @@ class ClusterImport:
         names = [self._prefix + topic for topic in _TIMED]
         entry = ConfigEntry(_TYPE, value, incremental_operation=AlterConfigOpType.SET)
         resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
-        for topic, future in self._admin.incremental_alter_configs(resources, request_timeout=ANSWER_TIMEOUT_S).items():
-            wait(f"set {_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}")
-        brokers = ask("list the brokers", lambda: self._admin.list_topics(names[0], ANSWER_TIMEOUT_S)).brokers
+        for topic, future in self._admin.incremental_alter_configs(
+            resources, request_timeout=RESPONSE_TIMEOUT_S
+        ).items():
+            wait_for_response(f"set {_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}")
+        brokers = call_kafka("list the brokers", lambda: self._admin.list_topics(names[0], RESPONSE_TIMEOUT_S)).brokers
         wait_for_every_broker(self._admin, list(brokers), {name: {_TYPE: value} for name in names})

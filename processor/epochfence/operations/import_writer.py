@@ -21,7 +21,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import LogRecord
-from epochfence.log.kafka.admin_requests import as_person_reads, ask, list_offsets, no_answer
+from epochfence.log.kafka.admin_requests import call_kafka, list_offsets, no_response_error, translate_kafka_error
 from epochfence.log.kafka.options import import_config, import_gap_config, open_client
 from epochfence.settings import Settings
 
@@ -81,7 +81,7 @@ class ImportWriter:
             config = import_gap_config(settings, bootstrap)
             self._transactional = open_client(Producer, config)
             needs = f"WRITE on the transactional id {config['transactional.id']}"
-            ask("begin transactions", partial(self._transactional.init_transactions, _TIMEOUT_S), needs)
+            call_kafka("begin transactions", partial(self._transactional.init_transactions, _TIMEOUT_S), needs)
 
     def append(self, topic: str, number: int, records: Iterable[LogRecord]) -> None:
         """Write records whose offsets and times do not matter."""
@@ -112,13 +112,13 @@ class ImportWriter:
     def _transact(self, topic: str, mode: WriteMode, steps: Mapping[int, WriteStep]) -> None:
         producer = self._transactional
         assert producer is not None, "the manifest has shown the gaps"
-        ask(f"write to {topic}", producer.begin_transaction)
+        call_kafka(f"write to {topic}", producer.begin_transaction)
         for number, step in steps.items():
             for offset in step.offsets:
                 self._send(producer, topic, number, step.record, offset)
         self._flush(producer, topic)  # an abort would drop the records that are not sent yet
         end = producer.commit_transaction if mode is WriteMode.COMMITTED else producer.abort_transaction
-        ask(f"write to {topic}", partial(end, _TIMEOUT_S))
+        call_kafka(f"write to {topic}", partial(end, _TIMEOUT_S))
         self._wait_for_markers(topic, steps)
 
     def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
@@ -130,14 +130,14 @@ class ImportWriter:
             if all(end > steps[place.partition].offsets.stop for place, end in ends.items()):
                 return
             time.sleep(_MARKER_POLL_S)
-        raise no_answer(f"write to {topic}", "a transaction marker was not written")
+        raise no_response_error(f"write to {topic}", "a transaction marker was not written")
 
     def _send(self, producer: Producer, topic: str, number: int, record: LogRecord, offset: int | None) -> None:
         """Produce a record. If `expected_offset` is set, verify its offset and timestamp on delivery."""
 
         def delivered(error: KafkaError | None, message: Message) -> None:
             if error is not None:
-                self._failures.append(as_person_reads(f"write to {topic}", error, f"WRITE on the topic {topic}"))
+                self._failures.append(translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}"))
             elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, record.timestamp_ms):
                 why = f"{topic}[{number}]@{offset} got another offset or time: another program writes there"
                 self._failures.append(ClusterError(f"{why}. Delete the topics, and import again"))
@@ -149,7 +149,7 @@ class ImportWriter:
 
         while not self._failures:
             try:
-                ask(f"write to {topic}", produce)
+                call_kafka(f"write to {topic}", produce)
                 break
             except BufferError:
                 producer.poll(0.1)
@@ -163,4 +163,4 @@ class ImportWriter:
         if self._failures:
             raise self._failures[0]
         if unanswered:
-            raise no_answer(f"write to {topic}", f"{unanswered} records not acknowledged")
+            raise no_response_error(f"write to {topic}", f"{unanswered} records not acknowledged")

@@ -27,7 +27,7 @@ from epochfence.errors import ClusterError, FencedError, LogError, TableFaultErr
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
-from epochfence.log.kafka.group_requests import committed_offsets
+from epochfence.log.kafka.group_requests import fetch_committed_offsets
 from epochfence.log.kafka.options import (
     group_offsets_config,
     open_client,
@@ -37,7 +37,7 @@ from epochfence.log.kafka.options import (
 )
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.operations.consumer_group_lag import describe_group, slot_of
 from epochfence.operations.doctor_cluster_health import refuse_missing_rights
 from epochfence.protocol.admission import Parameters
@@ -176,13 +176,13 @@ class RepairPlanner:
         before = list(state.next_offsets)
         if plan.rebuilds_table and rewrite is not None:
             for key in self._other_keys(history, rewrite):
-                sink.table(plan.number, key, None)
-            sink.table(plan.number, CHECKPOINT_KEY, None)
+                sink.write_table_row(plan.number, key, None)
+            sink.write_table_row(plan.number, CHECKPOINT_KEY, None)
             yield before
         if rewrite is not None:
             for transaction in split_table_rewrite(rewrite):
                 for key, value in transaction:
-                    sink.table(plan.number, key, value)
+                    sink.write_table_row(plan.number, key, value)
                 yield before
         if not plan.gaps:
             return
@@ -236,7 +236,9 @@ class Repairer:
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
-        self._facts: TopicFacts = topic_facts(self._admin, reader_config(settings, bootstrap), settings.topic_prefix)
+        self._facts: TopicFacts = fetch_topic_metadata(
+            self._admin, reader_config(settings, bootstrap), settings.topic_prefix
+        )
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
@@ -260,7 +262,7 @@ class Repairer:
         describe_group(self._admin, self._group)
         places = [TopicPartition(topic, number) for number in numbers for topic in self._facts.input_topics]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
-        return committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), places)
+        return fetch_committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), places)
 
     def repair(self, partition: int | None, notify: Notify) -> list[Plan]:
         """Repair one partition, or all of them, and return the plans.

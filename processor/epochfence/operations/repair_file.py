@@ -11,7 +11,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import processor_at
+from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.operations.repair import Plan, RepairPlanner, numbers_of
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
@@ -33,7 +33,7 @@ class FileRepairer:
         configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
         self._decoder = OutputDecoder(lookup)
         with LogFile(path, prefix=self._prefix) as log:
-            self._facts = log.facts
+            self._facts = log.topic_metadata
         self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), self._decoder)
 
     def plans(self, partition: int | None = None) -> list[Plan]:
@@ -50,9 +50,9 @@ class FileRepairer:
 
         Writes nothing if a processor is running (UsageError) or any partition cannot be repaired (LogError).
         """
-        lock = ProcessorLock.take(self._path)
+        lock = ProcessorLock.try_acquire(self._path)
         if lock is None:
-            process = processor_at(self._path)
+            process = fetch_processor_pid(self._path)
             raise UsageError(f"a processor decides on this log (process {process}): end the programs that use it first")
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
@@ -85,10 +85,10 @@ class _RepairSink:
         self._decisions: list[tuple[bytes, bytes]] = []
         self._table: dict[bytes, bytes | None] = {}
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._decisions.append((key, value))
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Buffer a table record. A value of None deletes the key."""
         self._table.pop(key, None)
         self._table[key] = value
@@ -96,7 +96,7 @@ class _RepairSink:
     def write(self, number: int) -> None:
         """Write the buffered records in the caller's open transaction."""
         now_ms = wall_clock_ms()
-        end = self._log.end("decisions", number)
+        end = self._log.end_offset("decisions", number)
         rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]
         self._log.append("decisions", number, rows)
         written = [

@@ -9,9 +9,15 @@ from typing import NamedTuple
 
 import yaml
 
-from epochfence.log.kafka.topic_requirements import TopicNeeds
-from epochfence.log.kafka.topic_setup import refuse_two_copies
-from epochfence.log.topics import SCHEMAS, load_topic_specs, outcomes_spec, published_decisions_spec, topic_name
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.log.kafka.topic_setup import validate_replication
+from epochfence.log.topics import (
+    SCHEMAS,
+    load_outcomes_spec,
+    load_published_decisions_spec,
+    load_topic_specs,
+    topic_name,
+)
 from epochfence.settings import Settings
 
 _KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
@@ -34,20 +40,20 @@ def wanted_topics(
 
     Raises UsageError for an invalid setting or replication factor.
     """
-    refuse_two_copies(replication)
-    needs = TopicNeeds.of(settings)
+    validate_replication(replication)
+    needs = TopicRequirements.from_settings(settings)
     specs = list(load_topic_specs().values())
     if outcomes:
-        specs.append(outcomes_spec())
+        specs.append(load_outcomes_spec())
     if decisions:
-        specs.append(published_decisions_spec())
+        specs.append(load_published_decisions_spec())
     return [
         WantedTopic(
             topic_name(settings.topic_prefix, spec.name),
             spec.doc,
             spec.partitions if spec.name == SCHEMAS else partitions,
             replication,
-            needs.to_set(spec, replication, is_frugal=True),
+            needs.build_config(spec, replication, minimal_size_limit=True),
         )
         for spec in specs
     ]

@@ -20,7 +20,7 @@ from epochfence.engine.snapshots import SNAPSHOT_INTERVAL
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, TooLargeError
-from epochfence.log.memory import memory_facts
+from epochfence.log.memory import build_memory_metadata
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_about_ledger
@@ -70,7 +70,7 @@ class MemoryCluster:
         snapshot_interval: int = SNAPSHOT_INTERVAL,
     ) -> None:
         self.prefix = prefix
-        self.facts = memory_facts(prefix, partitions)
+        self.facts = build_memory_metadata(prefix, partitions)
         self.partitions = default_extents(self.facts)
         self.lookup: SchemaLookup = NoLookup()
         self.parameters = parameters = parameters or Parameters()

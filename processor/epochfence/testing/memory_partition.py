@@ -19,8 +19,8 @@ from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.memory import MemoryLog
-from epochfence.log.running_hash import START, RunningChain
-from epochfence.log.snapshots import OpenWork, listed_work, newest_snapshot
+from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
+from epochfence.log.snapshots import OpenWork, fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.ledgers import is_ledger_key
@@ -48,7 +48,7 @@ class MemoryPartition:
         self.decisions: list[CommittedDecision] = []
         self._facts = facts
         self._records: dict[str, CallRecord] = {}
-        state = TaskState(Partition(parameters), RunningChain(START), [0] * len(INPUT_TOPICS))
+        state = TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         snapshots = SnapshotWriter(self._restore, snapshot_interval)
         self._task = PartitionTask(number, facts, parameters, event_decoders(NoLookup()), state, snapshots=snapshots)
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
@@ -62,10 +62,10 @@ class MemoryPartition:
     def open_work(self, start: int, tool_prefix: str) -> OpenWork | None:
         """Return the unfinished calls' decisions from the latest snapshot at or after `start_offset`, if any."""
         topic = self._facts.decisions_topic
-        found = newest_snapshot(self.log, topic, self._decoder, Bounds(start, self.log.ends[topic]))
+        found = find_newest_snapshot(self.log, topic, self._decoder, Bounds(start, self.log.end_offsets[topic]))
         if found is None:
             return None
-        work = listed_work(found, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
+        work = fetch_snapshot_work(found, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
         if work is None or work.read_from <= start:
             return None
         return OpenWork([listed for listed in work.decisions if listed.offset >= start], work.read_from)
@@ -74,7 +74,7 @@ class MemoryPartition:
         """Append an event with the broker timestamp `now_ms`, and return its offset."""
         key = event.call_id.encode()
         value = encode_event(event)
-        offset = self.log.ends[topic]
+        offset = self.log.end_offsets[topic]
         self.log.append(topic, offset, now_ms, key, value)
         self._task.merge.offer(self._facts.input_topics.index(topic), now_ms, offset, key, value)
         return offset

@@ -38,11 +38,11 @@ from epochfence.broker import java
 from epochfence.broker.configuration import SINGLE_NODE_PROPERTIES, format_properties
 from epochfence.broker.local import free_port
 from epochfence.broker.lost_markers import write_lost_markers
-from epochfence.broker.process import is_ours, spawn
+from epochfence.broker.process import is_broker_process, spawn
 from epochfence.broker.readiness import wait_until_ready
-from epochfence.log.kafka.acls_by_role import Right
+from epochfence.log.kafka.acls_by_role import Acl
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 
 NODES = (1, 2, 3)
 START_TIMEOUT_S = 180.0
@@ -184,7 +184,7 @@ class Brokers:
 
     def runs(self, node: int) -> bool:
         """Whether its process is there."""
-        return node in self._pids and is_ours(self._pids[node], self._token)
+        return node in self._pids and is_broker_process(self._pids[node], self._token)
 
     def data(self, node: int) -> Path:
         """Its directory of logs."""
@@ -230,10 +230,10 @@ class Brokers:
             admin.close()
 
     @contextmanager
-    def without(self, right: Right) -> Iterator[None]:
+    def without(self, right: Acl) -> Iterator[None]:
         """For a while nobody has this right. All else is allowed by a rule: where there is one, the rest is denied."""
         pattern = ResourcePatternType.PREFIXED if right.prefixed else ResourcePatternType.LITERAL
-        place = ResourceType[right.kind.upper().replace(" ", "_")], right.name, pattern
+        place = ResourceType[right.resource_type.upper().replace(" ", "_")], right.name, pattern
         all_of_it = AclBinding(*place, "User:*", "*", AclOperation.ALL, AclPermissionType.ALLOW)
         denied = AclBinding(*place, "User:*", "*", AclOperation[right.operation], AclPermissionType.DENY)
         for rule in (all_of_it, denied):
@@ -306,7 +306,9 @@ class Brokers:
     def _ask(self) -> AdminClient:
         if self._admin is None:
             config = {"bootstrap.servers": self.bootstrap_servers, "logger": LIBRDKAFKA_LOGGER}
-            self._admin = lasting_admin({**config, "reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5_000})
+            self._admin = create_reconnecting_admin(
+                {**config, "reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5_000}
+            )
         return self._admin
 
     def end(self) -> None:

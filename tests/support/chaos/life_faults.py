@@ -5,7 +5,7 @@ It is `epochfence run` as a person starts it: where it ends, its row has failed.
 
 from collections.abc import Callable
 
-from epochfence.log.kafka.acls_by_role import Right
+from epochfence.log.kafka.acls_by_role import Acl
 from tests.support.chaos.proxy import ADD_OFFSETS_TO_TXN, END_TXN, FETCH, PRODUCE, Fault, Trap
 from tests.support.chaos.stage import AT_WORK_WITHIN_S, Scenario, Stage
 
@@ -63,10 +63,10 @@ def rights_taken(stage: Stage) -> str:
 
     with stage.pouring():
         for right in (
-            Right("topic", f"{prefix}decisions", "WRITE"),
-            Right("topic", f"{prefix}results", "READ"),
-            Right("group", f"{prefix}processor", "READ"),
-            Right("transactional id", f"{prefix}main-0", "WRITE"),  # the load has others under the prefix
+            Acl("topic", f"{prefix}decisions", "WRITE"),
+            Acl("topic", f"{prefix}results", "READ"),
+            Acl("group", f"{prefix}processor", "READ"),
+            Acl("transactional id", f"{prefix}main-0", "WRITE"),  # the load has others under the prefix
         ):
             before = missed()
             with stage.brokers.without(right):

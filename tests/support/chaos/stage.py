@@ -18,7 +18,7 @@ from typing import Any
 from confluent_kafka import TopicPartition
 
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.reconnect import LastingConsumer
+from epochfence.log.kafka.reconnect import ReconnectingConsumer
 from epochfence.protocol.events import Event
 from epochfence.settings import load_settings
 from tests.support.chaos.brokers import Brokers
@@ -327,7 +327,7 @@ class Watch:
 
     def __init__(self, bootstrap_servers: str, prefix: str) -> None:
         settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-        self._consumer = LastingConsumer(reader_config(settings, bootstrap_servers))
+        self._consumer = ReconnectingConsumer(reader_config(settings, bootstrap_servers))
         self._consumer.assign([TopicPartition(f"{prefix}decisions", number, 0) for number in range(PARTITIONS)])
         self._seen: list[tuple[int, int, float]] = []
         """(partition, broker timestamp in ms, monotonic seconds of its arrival)."""
@@ -350,7 +350,7 @@ class Watch:
 
     def _read(self) -> None:
         while not self._over.is_set():
-            for one in self._consumer.take(10_000, 0.05):
+            for one in self._consumer.poll_batch(10_000, 0.05):
                 if one.error() is None:
                     self._seen.append((one.partition() or 0, one.timestamp()[1], time.monotonic()))
 

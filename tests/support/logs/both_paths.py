@@ -50,10 +50,10 @@ class Side:
         self.task = PartitionTask(number, facts, parameters, event_decoders(lookup), state, fused=fused)
         self.written: list[tuple[str, bytes, bytes | None]] = []
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self.written.append(("decisions", key, value))
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         self.written.append(("epoch-table", key, value))
 
 

@@ -29,7 +29,7 @@ class ShortenedLog(MemoryLog):
     shortened = FACTS.input_topics
 
     def bounds(self, topic: str) -> Bounds:
-        return Bounds(self.earliest if topic in self.shortened else 0, self.ends[topic])
+        return Bounds(self.earliest if topic in self.shortened else 0, self.end_offsets[topic])
 
 
 def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:

@@ -10,7 +10,7 @@ from pathlib import Path
 from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
-from epochfence.log.file.paths import address_of
+from epochfence.log.file.paths import to_file_address
 from tests.support.waiting import until
 
 PATIENCE_S = 60.0
@@ -18,7 +18,7 @@ PATIENCE_S = 60.0
 
 def address(folder: Path) -> str:
     """The log in a folder."""
-    return address_of(folder / "agent.epochfence")
+    return to_file_address(folder / "agent.epochfence")
 
 
 def proof_of(path: Path) -> Proof:

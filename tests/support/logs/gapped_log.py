@@ -23,7 +23,7 @@ class GappedLog(MemoryLog):
         self.earliest: dict[str, int] = {}
 
     def bounds(self, topic: str) -> Bounds:
-        return Bounds(self.earliest.get(topic, 0), self.ends[topic])
+        return Bounds(self.earliest.get(topic, 0), self.end_offsets[topic])
 
     def delete(self, topic: str, first: int, last: int) -> None:
         """These are gone, and the broker says that the topic begins after them."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from epochfence.audit.archive import Extent, default_extents
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, LogRecord
-from epochfence.log.running_hash import START, RunningChain
+from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.partition import Partition
@@ -51,7 +51,7 @@ class GeneratedArchive:
     def __init__(self, seed: int, count: int, ledgers: bool = False) -> None:
         self.log = MemoryLog()
         self.log.topics[SCHEMAS] = own_schema_records()
-        self.log.ends[SCHEMAS] = len(self.log.topics[SCHEMAS])
+        self.log.end_offsets[SCHEMAS] = len(self.log.topics[SCHEMAS])
         self.prefix, self.facts = PREFIX, FACTS
         self.partitions: Mapping[int, Extent] = default_extents(FACTS)
         self.lookup: SchemaLookup = NoLookup()
@@ -61,7 +61,7 @@ class GeneratedArchive:
         self._decide(random.Random(seed))
 
     def _decide(self, rng: random.Random) -> None:
-        state = TaskState(Partition(PARAMETERS), RunningChain(START), [0] * len(INPUT_TOPICS))
+        state = TaskState(Partition(PARAMETERS), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         task = PartitionTask(0, FACTS, PARAMETERS, event_decoders(self.lookup), state)
         for number, topic in enumerate(FACTS.input_topics):
             for record in self.log.topics[topic]:
@@ -80,7 +80,7 @@ class GeneratedArchive:
         return self
 
     def bounds(self, topic: str) -> Bounds:
-        return Bounds(self.begin_at.get(topic, 0), self.log.ends[topic])
+        return Bounds(self.begin_at.get(topic, 0), self.log.end_offsets[topic])
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         return self.log.read(topic, max(start, self.begin_at.get(topic, 0)), end)

@@ -12,7 +12,7 @@ from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.table_writing import encode_table_rows
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
-from epochfence.log.running_hash import START, RunningChain
+from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -60,7 +60,7 @@ class MemoryArchive:
         """Their log start offset."""
         self.now_ms = 1_000_000
         parameters = parameters or Parameters()
-        self._go_on(parameters, TaskState(Partition(parameters), RunningChain(START), [0] * len(INPUT_TOPICS)))
+        self._go_on(parameters, TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS)))
 
     def _go_on(self, parameters: Parameters, state: TaskState) -> None:
         self._task = PartitionTask(0, self.facts, parameters, event_decoders(self.lookup), state)
@@ -86,7 +86,7 @@ class MemoryArchive:
         recovered = recovery.run()
         if recovered.rewrite is not None:
             for key, value in encode_table_rows(recovered.rewrite.records, recovered.rewrite.checkpoint):
-                self.table(0, key, value)
+                self.write_table_row(0, key, value)
         self._go_on(parameters, recovered.state)
 
     def as_checked(self) -> Log:
@@ -143,10 +143,10 @@ class MemoryArchive:
         self._task.on_commit()
         records.clear()
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._append(DECISIONS, key, value)
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         records = self.topics[TABLE]
         records.append(LogRecord(records[-1].offset + 1 if records else 0, self.now_ms, key, value))
 
@@ -181,7 +181,7 @@ class MemoryArchive:
 
     def seal(self) -> None:
         """Compute the chain anew, as a forger would who knows how it is made."""
-        chain, encoder, point = RunningChain(START), DecisionEncoder(), None
+        chain, encoder, point = RunningChain(INITIAL_CHAIN), DecisionEncoder(), None
         inputs = {(topic, record.offset): record for topic in NAMES for record in self.topics[topic]}
         for index, decision in enumerate(self.decisions()):
             chain.add_decision(encoder.body(replace(decision, decided_at_ms=0, checkpoint=None)))
@@ -189,11 +189,11 @@ class MemoryArchive:
             if record is not None:
                 chain.add_input(decision.input.topic.encode(), record.offset, record.key, record.value)
             if decision.checkpoint is not None:
-                chain.commit(chain.next_head())
+                chain.commit(chain.compute_next_head())
                 point = replace(decision.checkpoint, chain=chain.head)
                 self.edit(index, checkpoint=point)
         assert point is not None
-        self.table(0, CHECKPOINT_KEY, encode_checkpoint(point))
+        self.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(point))
 
 
 def asked_about() -> MemoryArchive:

@@ -98,16 +98,16 @@ class PublisherCluster:
             monkeypatch.setattr(module, "open_admin", partial(Admin, self))
         for module in (publisher, decision_publisher, status):
             monkeypatch.setattr(module, "close_admin", Admin.close)
-        monkeypatch.setattr(status, "lasting_admin", partial(Admin, self))
+        monkeypatch.setattr(status, "create_reconnecting_admin", partial(Admin, self))
         monkeypatch.setattr(status, "now_s", clock.monotonic)
-        monkeypatch.setattr(admin_requests, "_absent", {})
-        monkeypatch.setattr(reader, "LastingConsumer", partial(_Consumer, self))
+        monkeypatch.setattr(admin_requests, "_missing_topics", {})
+        monkeypatch.setattr(reader, "ReconnectingConsumer", partial(_Consumer, self))
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
         monkeypatch.setattr(publisher, "EventProducer", partial(_Producer, self))
         monkeypatch.setattr(target, "Registry", partial(_Registry, self))
-        monkeypatch.setattr(topic_facts, "PinnedCount", self._pinned_count)
-        monkeypatch.setattr(publisher, "provide_outcomes", lambda *_: self._provide(OUTCOMES))
-        monkeypatch.setattr(decision_topics, "provide_topic", lambda _, spec, *__: self._provide(spec.name))
+        monkeypatch.setattr(topic_facts, "PartitionCountResolver", self._pinned_count)
+        monkeypatch.setattr(publisher, "ensure_outcomes_topic", lambda *_: self._provide(OUTCOMES))
+        monkeypatch.setattr(decision_topics, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))
         monkeypatch.setattr(publisher, "serving", self._serving)
 
     def _sleep(self, seconds):
@@ -117,7 +117,7 @@ class PublisherCluster:
     def _pinned_count(self, admin, config, decisions):
         topic_id = topic_facts.NO_TOPIC_ID if self.began_without_ids else decisions.topic_id
         checkpoint = SimpleNamespace(topic_ids=lambda name: {name: topic_id})
-        return SimpleNamespace(is_new_log=False, checkpoint=checkpoint, count=min)
+        return SimpleNamespace(is_new_log=False, checkpoint=checkpoint, resolve=min)
 
     def _provide(self, name):
         if name not in self.topics:

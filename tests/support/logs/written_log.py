@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.topic_setup import apply_topics
-from epochfence.log.running_hash import START
+from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.log.topics import INPUT_TOPICS
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition
 from epochfence.protocol.records import CallRecord
@@ -43,7 +43,7 @@ def decision_value(decision: Decision) -> bytes:
     """As the processor writes it at the end of a transaction: a reader shows only decisions that a checkpoint seals."""
     encoder = DecisionEncoder()
     inputs = tuple(InputPosition(topic, "id", 1) for topic in INPUT_TOPICS)
-    checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, START)
+    checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, INITIAL_CHAIN)
     return encoder.value(encoder.body(decision), encoder.tail(0, checkpoint))
 
 

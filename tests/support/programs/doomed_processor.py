@@ -54,12 +54,14 @@ class Fate:
 def live(directory: Path, told: dict[str, Any]) -> None:
     """One life."""
     path = Path(told["log"])
-    taken = ProcessorLock.take(path)
+    taken = ProcessorLock.try_acquire(path)
     assert taken is not None, "another processor is there"
     (directory / "begun").touch()
     fate = Fate(told.get("kill"), told.get("time", 1))
     sys.settrace(fate.called)
-    run_file_processor(path, taken, ProcessorOptions.of(Settings()), lambda partitions: None, lambda: False, LINGER_S)
+    run_file_processor(
+        path, taken, ProcessorOptions.from_settings(Settings()), lambda partitions: None, lambda: False, LINGER_S
+    )
     sys.settrace(None)
     if told.get("kill") is None:
         (directory / "lines").write_text(json.dumps(sorted(fate.lines)))

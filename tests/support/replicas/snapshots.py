@@ -9,7 +9,7 @@ from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.open_dispatches import OpenDispatches
 from epochfence.log.interface import RecordWithSnapshot
-from epochfence.log.snapshots import FoundSnapshot, listed_work
+from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
 from epochfence.wire.snapshots import decode_snapshot
 
 _FACTS = [field.name for field in fields(CallProgress) if field.name != "failures"]
@@ -61,7 +61,9 @@ def faults_in(records, decisions):
         full.take(committed)
         if isinstance(record, RecordWithSnapshot):
             snapshot = decode_snapshot(record.snapshot, committed.decision.checkpoint)
-            work = listed_work(FoundSnapshot(snapshot, record.offset), lambda seqs: [decisions[s - 1] for s in seqs])
+            work = fetch_snapshot_work(
+                LocatedSnapshot(snapshot, record.offset), lambda seqs: [decisions[s - 1] for s in seqs]
+            )
             tail = [later for later in decisions[: snapshot.seq] if later.offset >= work.read_from]
             if Reader(tools, work.decisions + tail).open_work() != full.open_work():
                 yield f"a start from the snapshot at seq {snapshot.seq} of partition {committed.partition} differs"

@@ -204,11 +204,11 @@ class Transaction:
         """Partitions of which the log may have something."""
         return {place.partition for place in self.added if place != _OFFSETS}
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         """See Sink."""
         self.queued.append(Write(Place(self._facts.decisions_topic, partition), key, value))
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         """See Sink."""
         self.queued.append(Write(Place(self._facts.table_topic, partition), key, value))
 

@@ -20,8 +20,8 @@ from epochfence.clients.connections.interface import Appended
 from epochfence.engine.file import decider, partition
 from epochfence.engine.file.decider import Decider
 from epochfence.errors import ClusterError, LogError
-from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.file.database import PARTITIONS, TOPICS, LogFile
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
+from epochfence.log.file.database import DEFAULT_PARTITIONS, TOPICS, LogFile
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.messages import DecisionRecord, EventToAppend
 from epochfence.log.interface import CommittedRecord, PartitionHistory
@@ -49,12 +49,12 @@ class SeededFileCluster(SeededCluster):
     """See SeededCluster."""
 
     def __init__(self, chance: Chance, auditor: Auditor, partitions: int) -> None:
-        super().__init__(chance, auditor, PARTITIONS)
+        super().__init__(chance, auditor, DEFAULT_PARTITIONS)
         self.logs = []
         self._folder = tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None)
         self._path = Path(self._folder.name) / "agent.epochfence"
         self._waiting: list[Waiting] = []
-        self._found: list[list[CommittedDecision]] = [[] for _ in range(PARTITIONS)]
+        self._found: list[list[CommittedDecision]] = [[] for _ in range(DEFAULT_PARTITIONS)]
         self._decoder = OutputDecoder(NoLookup())
         self._decider: Decider | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -162,7 +162,7 @@ class SeededFileCluster(SeededCluster):
         self._deliver(outcome.decisions)
 
     def _deliver(self, decided: list[DecisionRecord]) -> None:
-        found = [decision_of(self.facts.decisions_topic, CommittedRecord(*one), self._decoder) for one in decided]
+        found = [decode_committed(self.facts.decisions_topic, CommittedRecord(*one), self._decoder) for one in decided]
         for number in dict.fromkeys(one.partition for one in found):
             own = [one for one in found if one.partition == number]
             self._found[number] += own
@@ -191,14 +191,14 @@ class SeededFileCluster(SeededCluster):
     def as_checked(self) -> Log:
         """See SeededCluster."""
         with LogFile(self._path) as log:
-            topics = {topic: [self._records(log, topic, n) for n in range(PARTITIONS)] for topic in TOPICS}
-            topics["schemas"] = [[Record(*row) for row in log.rows("schemas", 0, 0, 1 << 62)]]
-            ids = dict(zip(INPUT_TOPICS, log.facts.input_topic_ids, strict=True))
-            return Log(self.prefix, topics, ids | {"decisions": log.facts.decisions_topic_id})
+            topics = {topic: [self._records(log, topic, n) for n in range(DEFAULT_PARTITIONS)] for topic in TOPICS}
+            topics["schemas"] = [[Record(*row) for row in log.read_rows("schemas", 0, 0, 1 << 62)]]
+            ids = dict(zip(INPUT_TOPICS, log.topic_metadata.input_topic_ids, strict=True))
+            return Log(self.prefix, topics, ids | {"decisions": log.topic_metadata.decisions_topic_id})
 
     @staticmethod
     def _records(log: LogFile, topic: str, number: int) -> list[Record]:
-        rows = log.table_rows(number) if topic == "epoch-table" else log.rows(topic, number, 0, 1 << 62)
+        rows = log.read_table(number) if topic == "epoch-table" else log.read_rows(topic, number, 0, 1 << 62)
         return [Record(*row) for row in rows]
 
     @asynccontextmanager

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
-from epochfence.log.committed_decision import CommittedDecision, decision_of
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, TopicFacts
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.sealed_records import SealFilter
 from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder
 from tests.support.independent.log import Record
 
@@ -51,7 +51,7 @@ class SeededLog:
         self._unstable: dict[str, list[_Written]] = {name: [] for name in broker_of}
         """From the first record on that is in an open transaction."""
         self._decoder = OutputDecoder(NoLookup())
-        self._sealed = SealedRecords(facts.decisions_topic, self._decoder)
+        self._sealed = SealFilter(facts.decisions_topic, self._decoder)
 
     # ---- History --------------------------------------------------------------------------------------------------
 
@@ -74,7 +74,7 @@ class SeededLog:
         """The newest committed record."""
         return self._records[topic][-1] if self._records[topic] else None
 
-    def stable_end(self, topic: str) -> int:
+    def fetch_stable_offset(self, topic: str) -> int:
         """The last stable offset."""
         return self._unstable[topic][0].record.offset if self._unstable[topic] else self._ends[topic]
 
@@ -118,8 +118,8 @@ class SeededLog:
     def _seal(self, visible: list[LogRecord]) -> list[CommittedDecision]:
         found = []
         for record in visible:
-            for one in self._sealed.take(CommittedRecord(self.number, *record)):
-                found.append(decision_of(self._facts.decisions_topic, one, self._decoder))
+            for one in self._sealed.add(CommittedRecord(self.number, *record)):
+                found.append(decode_committed(self._facts.decisions_topic, one, self._decoder))
         self.decisions += found
         self.void += len(visible) - len(found)
         return found

@@ -21,7 +21,7 @@ from epochfence.clients.gateway import ToolGateway
 from epochfence.engine import timeout_gate
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
-from epochfence.log.committed_decision import CommittedDecision, decision_of
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord, LogRecord
 from tests.support.mutants.catalogue import ENGINE
 from tests.support.mutants.swap import in_place
@@ -71,7 +71,7 @@ async def _asks_nobody(life: Life) -> None:
 def _counts_everything(log: SeededLog, visible: list[LogRecord]) -> list[CommittedDecision]:
     """Instead of waiting for checkpoints."""
     found = [
-        decision_of(log._facts.decisions_topic, CommittedRecord(log.number, *record), log._decoder)
+        decode_committed(log._facts.decisions_topic, CommittedRecord(log.number, *record), log._decoder)
         for record in visible
     ]
     log.decisions += found

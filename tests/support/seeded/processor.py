@@ -186,7 +186,7 @@ class Life:
         rewrite = TableRewrite(dict(sorted(rewrite.records.items())), rewrite.checkpoint)
         for rows in split_table_rewrite(rewrite):
             for key, value in rows:
-                self._transaction.table(task.partition_id, key, value)
+                self._transaction.write_table_row(task.partition_id, key, value)
             await self._commit([task])
 
     # ---- once around ------------------------------------------------------------------------------------------------
@@ -242,7 +242,7 @@ class Life:
         log = self._room.logs[task.partition_id]
         ends = {}
         for number, topic in enumerate(self._room.facts.input_topics):
-            position, end = task.merge.get_position(number), log.stable_end(topic)
+            position, end = task.merge.get_position(number), log.fetch_stable_offset(topic)
             if position < end and self._chance.strikes("fetch delayed", 0.04):
                 task.merge.clear_end(number)
                 self.wake.set()

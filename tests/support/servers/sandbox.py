@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, admin_config, reader_config, sender_config
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings, load_settings
@@ -89,8 +89,10 @@ class Sandbox:
     def apply(self, settings: Settings | None = None) -> "Sandbox":
         """Make the topics that are missing."""
         sender, reader = sender_config(self._settings, self.bootstrap), reader_config(self._settings, self.bootstrap)
-        needs = TopicNeeds.of(settings or self._settings)
-        apply_topics(self.admin, sender, self.prefix, reader_config=reader, partitions=self.partitions, needs=needs)
+        needs = TopicRequirements.from_settings(settings or self._settings)
+        apply_topics(
+            self.admin, sender, self.prefix, reader_config=reader, partitions=self.partitions, requirements=needs
+        )
         return self
 
     def load(self, seed: int) -> Load:

@@ -22,7 +22,7 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.broker import LocalBroker
-from epochfence.log.kafka.acls_by_role import Right
+from epochfence.log.kafka.acls_by_role import Acl
 from epochfence.settings import Settings, load_settings
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import command_line, environment
@@ -83,7 +83,7 @@ class SecureBroker:
         set_topic(self.admin, topic, setting, value)
 
     @contextmanager
-    def without(self, role: str, right: Right) -> Iterator[None]:
+    def without(self, role: str, right: Acl) -> Iterator[None]:
         """The role lacks this right for a while."""
         binding = _binding(role, right)
         self._take(binding)
@@ -93,7 +93,7 @@ class SecureBroker:
             self._give(binding)
 
     @contextmanager
-    def allowing(self, role: str, right: Right) -> Iterator[None]:
+    def allowing(self, role: str, right: Acl) -> Iterator[None]:
         """The role has this further right for a while."""
         binding = _binding(role, right)
         self._give(binding)
@@ -131,12 +131,12 @@ class SecureBroker:
             assert time.monotonic() < deadline, "the broker has not heard of the right"
 
 
-def _place(right: Right) -> tuple[ResourceType, str, ResourcePatternType]:
+def _place(right: Acl) -> tuple[ResourceType, str, ResourcePatternType]:
     pattern = ResourcePatternType.PREFIXED if right.prefixed else ResourcePatternType.LITERAL
-    return ResourceType[right.kind.upper().replace(" ", "_")], right.name, pattern
+    return ResourceType[right.resource_type.upper().replace(" ", "_")], right.name, pattern
 
 
-def _binding(role: str, right: Right) -> AclBinding:
+def _binding(role: str, right: Acl) -> AclBinding:
     return AclBinding(*_place(right), f"User:{role}", "*", AclOperation[right.operation], AclPermissionType.ALLOW)
 
 

@@ -24,7 +24,7 @@ def small_caches(monkeypatch):
     """One round fills every cache that has a limit, and has each kind of order twice."""
     monkeypatch.setattr(BoundedDict, "__init__", lambda self, _, init=BoundedDict.__init__: init(self, 2))
     monkeypatch.setattr(ledgers, "_CACHE_BYTES", 0)
-    monkeypatch.setattr(recent_records, "_MOST_BYTES", 0)
+    monkeypatch.setattr(recent_records, "_MAX_BYTES", 0)
     monkeypatch.setattr(soak, "CYCLE", [*soak.KINDS, "plain", "plain"])
     monkeypatch.setattr(soak, "ROLLBACK_EVERY", 4)
     monkeypatch.setattr(soak, "MISSED_EVERY", 2)

@@ -327,7 +327,7 @@ def test_a_range_holds_its_beginning_and_not_its_end() -> None:
 
 def test_a_history_that_knows_times_is_asked_and_not_read() -> None:
     class Timed(MemoryArchive):
-        def offset_at(self, topic: str, timestamp_ms: int) -> int:
+        def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
             return 3
 
     archive = Timed()

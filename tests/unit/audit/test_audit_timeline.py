@@ -151,7 +151,7 @@ def test_a_range_is_read_and_no_more_and_it_is_said(tell: Tell, tmp_path: Path) 
     read: list[tuple[str, int, int]] = []
     real = archive.read
     archive.read = lambda topic, start, end: read.append((topic, start, end)) or real(topic, start, end)  # type: ignore[method-assign, func-returns-value]
-    archive.offset_at = lambda topic, timestamp_ms: {1_000_060: 2, 1_000_100: 4}[timestamp_ms]  # type: ignore[attr-defined]
+    archive.find_offset_by_time = lambda topic, timestamp_ms: {1_000_060: 2, 1_000_100: 4}[timestamp_ms]  # type: ignore[attr-defined]
     within = ("--since", "1970-01-01T00:16:40.060Z", "--until", "1970-01-01T00:16:40.100Z")
     said = tell(archive, "7", *within)
     assert said.code == 0

@@ -11,7 +11,7 @@ import pytest
 from epochfence.audit.unfoldable_calls import UnreplayableCalls
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
-from epochfence.log.interface import TABLE_MAX_BEHIND, LogRecord
+from epochfence.log.interface import TABLE_MAX_LAG, LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Dispatch
 from epochfence.protocol.vocabulary import Cause, Orphans, Reason, Verdict
@@ -228,7 +228,7 @@ def _make_an_input_anew(archive: MemoryArchive) -> None:
 
 
 def _lose_the_end_of_the_table(archive: MemoryArchive) -> None:
-    archive.say(*[b"?"] * TABLE_MAX_BEHIND)
+    archive.say(*[b"?"] * TABLE_MAX_LAG)
     _leave_the_table_behind(archive)
 
 

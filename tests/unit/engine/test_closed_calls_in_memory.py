@@ -125,12 +125,12 @@ def test_its_memory_stays_level_while_calls_come_and_go():
 
 def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
     log = decided_log()
-    log.table(0, b"8", b"no record")
+    log.write_table_row(0, b"8", b"no record")
     log.commit()
     with pytest.raises(TableFaultError, match="is not a call record"):
         start(log)
-    log.table(0, b"9", None)  # Kafka has compacted its record away
-    log.table(0, b"8", encode_record(replace(CLOSED, call_id="8")))
+    log.write_table_row(0, b"9", None)  # Kafka has compacted its record away
+    log.write_table_row(0, b"8", encode_record(replace(CLOSED, call_id="8")))
     log.commit()
     state = start(log).state
     assert (list(state.partition.calls), state.partition.record("8").call_id, state.call_count) == (["7"], "8", 2)

@@ -95,7 +95,7 @@ def test_a_start_reads_the_tables_end_only_though_a_long_transaction_was_aborted
     log, store = decided_log(), MemoryStore()
     StoredTable(0, store, DECODER).fill(rows())
     for number in range(5_000):
-        log.table(0, str(number).encode(), b"never committed")
+        log.write_table_row(0, str(number).encode(), b"never committed")
     log.abort()
     monkeypatch.setattr("epochfence.engine.table_topic.TableTopic.load", None)
     stored = StoredTable(0, store, DECODER)

@@ -15,7 +15,7 @@ from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
 from epochfence.log.file import messages
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.paths import open_socket, reach
+from epochfence.log.file.paths import call_with_socket_path, open_socket
 from epochfence.protocol.admission import Parameters
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import call
@@ -62,7 +62,7 @@ def test_after_a_night_without_a_processor_an_old_call_is_overdue(
 def test_all_clients_that_wait_are_taken_at_once(server: Server, tmp_path: Path) -> None:
     with ExitStack() as clients:
         for _ in range(3):
-            reach(tmp_path / "agent.epochfence", clients.enter_context(open_socket()).connect)
+            call_with_socket_path(tmp_path / "agent.epochfence", clients.enter_context(open_socket()).connect)
         server._accept()
         assert len(server._clients) == 3
 
@@ -74,17 +74,17 @@ def test_events_that_wait_are_dropped_when_their_client_is_hung_up_on(
     monkeypatch.setattr(server_module, "_MAX_BATCH_SIZE", 1)
     monkeypatch.setattr(server_module, "_MAX_SEND_BUFFER_BYTES", 0)
     with open_socket() as slow, open_socket() as other:
-        reach(tmp_path / "agent.epochfence", slow.connect)
+        call_with_socket_path(tmp_path / "agent.epochfence", slow.connect)
         server._accept()
         (client,) = server._clients.values()
         client.connection.setsockopt(SOL_SOCKET, SO_SNDBUF, 1)
-        slow.sendall(b"".join(messages.said(said(number, call_id=f"slow {number}")) for number in range(40)))
+        slow.sendall(b"".join(messages.encode_append(said(number, call_id=f"slow {number}")) for number in range(40)))
         server._service_client(client)
         assert len(server._pending_events) == 40
-        reach(tmp_path / "agent.epochfence", other.connect)
+        call_with_socket_path(tmp_path / "agent.epochfence", other.connect)
         server._accept()
         another = server._clients[next(one for one in server._clients if one is not client.connection)]
-        other.sendall(messages.said(said(1, call_id="other")))
+        other.sendall(messages.encode_append(said(1, call_id="other")))
         server._service_client(another)
         while client.connection in server._clients:
             server._decide_next_batch()

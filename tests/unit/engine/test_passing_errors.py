@@ -8,7 +8,7 @@ from confluent_kafka import KafkaError
 
 from epochfence.engine.kafka.consumer_errors import classify_fetch_error
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.kafka.reader import KafkaHistory, raise_unless_passing
+from epochfence.log.kafka.reader import KafkaHistory, raise_unless_transient
 
 WHILE_A_LEADER_IS_ELECTED = (
     KafkaError.LEADER_NOT_AVAILABLE,
@@ -57,7 +57,7 @@ def a_start_says(code: int) -> EpochfenceError | None:
     admin: Any = None
     consumer = mock.Mock(take=mock.Mock(side_effect=[[Told(code)], [Told(KafkaError._PARTITION_EOF)]]))
     try:
-        with mock.patch("epochfence.log.kafka.reader.LastingConsumer", return_value=consumer):
+        with mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=consumer):
             assert list(KafkaHistory(0, admin, {}).read("decisions", 4, 7)) == []
     except EpochfenceError as error:
         return error
@@ -67,7 +67,7 @@ def a_start_says(code: int) -> EpochfenceError | None:
 
 def a_client_says(code: int) -> EpochfenceError | None:
     try:
-        raise_unless_passing(KafkaError(code), "decisions", 0)
+        raise_unless_transient(KafkaError(code), "decisions", 0)
     except EpochfenceError as error:
         return error
     return None

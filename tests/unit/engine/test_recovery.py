@@ -123,7 +123,7 @@ def test_records_that_no_checkpoint_dates_are_taken_away() -> None:
     table = log.topics[FACTS.table_topic]
     table[:] = [record for record in table if record.key != CHECKPOINT_KEY]
     stranger = encode_record(OneCall(call(call_id="9")).partition.calls["9"])
-    log.table(0, b"9", stranger)
+    log.write_table_row(0, b"9", stranger)
     log.commit()
     rewrite = start(log).rewrite
     assert rewrite is not None

@@ -11,9 +11,9 @@ from epochfence.engine.snapshots import SnapshotWriter, read_entries
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import LogRecord, RecordWithSnapshot, with_snapshot
-from epochfence.log.memory import MemoryLog, memory_facts
+from epochfence.log.memory import MemoryLog, build_memory_metadata
 from epochfence.log.running_hash import RunningChain
-from epochfence.log.snapshots import listed_work, newest_snapshot
+from epochfence.log.snapshots import fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.protocol.partition import Partition
@@ -25,7 +25,7 @@ from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 from epochfence.wire.snapshots import encode_snapshot
 from tests.support.replicas.snapshots import faults_in
 
-FACTS = memory_facts("t.", 1)
+FACTS = build_memory_metadata("t.", 1)
 TOPIC = FACTS.decisions_topic
 DECODER = OutputDecoder(NoLookup())
 
@@ -103,7 +103,7 @@ class RandomLog:
         return [record.snapshot for record in self.records if isinstance(record, RecordWithSnapshot)]
 
     def newest(self):
-        return newest_snapshot(self.log, TOPIC, DECODER, self.log.bounds(TOPIC))
+        return find_newest_snapshot(self.log, TOPIC, DECODER, self.log.bounds(TOPIC))
 
     def rewrite(self, snapshot, change=bytes):
         index = snapshot.seq - 1
@@ -173,7 +173,7 @@ def test_a_snapshot_on_a_void_decision_is_ignored():
     played = RandomLog(0)
     found = played.newest()
     early = next(record for record in played.records if isinstance(record, RecordWithSnapshot))
-    played.log.decision_with_snapshot(0, early.key, early.value, early.snapshot)
+    played.log.write_decision_with_snapshot(0, early.key, early.value, early.snapshot)
     played.log.commit()
     assert played.newest().offset == found.offset
 
@@ -189,7 +189,7 @@ def test_a_snapshot_that_names_other_decisions_means_a_full_read():
     played = RandomLog(0)
     found = played.newest()
     found.snapshot.entries[0].incarnation += 1
-    assert listed_work(found, lambda seqs: [played.decisions[seq - 1] for seq in seqs]) is None
+    assert fetch_snapshot_work(found, lambda seqs: [played.decisions[seq - 1] for seq in seqs]) is None
 
 
 def test_a_search_behind_a_long_last_transaction_reads_little_more_than_that(monkeypatch):
@@ -207,5 +207,5 @@ def test_a_search_behind_a_long_last_transaction_reads_little_more_than_that(mon
         task.on_commit()
     counts, read = [], log.read
     monkeypatch.setattr(log, "read", lambda topic, start, end: counts.append(end - start) or read(topic, start, end))
-    assert newest_snapshot(log, TOPIC, DECODER, log.bounds(TOPIC)).snapshot.seq == 5_000
+    assert find_newest_snapshot(log, TOPIC, DECODER, log.bounds(TOPIC)).snapshot.seq == 5_000
     assert sum(counts) < 1.5 * 2_500

@@ -4,21 +4,21 @@ import pytest
 
 from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, split_table_rewrite
 from epochfence.engine.recovery_at_start import TableRewrite
-from epochfence.log.interface import TABLE_MAX_BEHIND
-from epochfence.log.running_hash import START
+from epochfence.log.interface import TABLE_MAX_LAG
+from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.decisions import Checkpoint, InputPosition
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, encode_record
 from tests.support.logs.builders import Log, call
 
-STANDS_AT = Checkpoint(3, (InputPosition("t", "id", 9),), "d", 4, 5, 6, 7, START)
+STANDS_AT = Checkpoint(3, (InputPosition("t", "id", 9),), "d", 4, 5, 6, 7, INITIAL_CHAIN)
 RECORD = Log(call()).record
 LARGE = Log(call(arguments=bytes(200_000))).record
 
 
 def test_rows_missing_after_a_crash_are_written_in_one_transaction() -> None:
     """Else a second crash in the middle would have all decisions folded again."""
-    assert TABLE_MAX_BEHIND <= REWRITE_MAX_RECORDS
+    assert TABLE_MAX_LAG <= REWRITE_MAX_RECORDS
 
 
 def rewrite(record: CallRecord | None, count: int) -> TableRewrite:

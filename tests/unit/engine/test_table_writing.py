@@ -9,7 +9,7 @@ from epochfence.engine.table_writing import (
     TableFlushScheduler,
     TableWriteBuffer,
 )
-from epochfence.log.interface import TABLE_MAX_BEHIND
+from epochfence.log.interface import TABLE_MAX_LAG
 
 FEW = TableBacklog(1, 100)
 
@@ -32,7 +32,7 @@ def test_a_transaction_leaves_the_tables_for_a_while_then_writes_one_of_them() -
 
 
 def test_a_table_that_is_at_a_limit_does_not_wait_for_its_turn() -> None:
-    at_limit, near = TableBacklog(TABLE_MAX_BEHIND, 100), TableBacklog(TABLE_MAX_BEHIND - 1, 100)
+    at_limit, near = TableBacklog(TABLE_MAX_LAG, 100), TableBacklog(TABLE_MAX_LAG - 1, 100)
     assert TableFlushScheduler().select_due({0: at_limit, 1: FEW, 2: at_limit, 3: near}, 9_000, 10.0) == {0, 2}
     assert TableFlushScheduler().select_due(
         {0: FEW, 1: TableBacklog(1, 1 << 30), 2: TableBacklog(1, 1 << 30)}, 1, 10.0

@@ -8,9 +8,9 @@ from confluent_kafka import Producer
 
 from epochfence.errors import ClusterError
 from epochfence.log.kafka import topic_facts
-from epochfence.log.kafka.elections import despite_an_election
+from epochfence.log.kafka.elections import retry_during_election
 from epochfence.log.kafka.input_topics import InputTopics
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from epochfence.settings import load_settings
 
 
@@ -31,16 +31,18 @@ def test_a_start_is_repeated_while_other_brokers_answer(brokers, failures, start
         return "started"
 
     if succeeds:
-        assert despite_an_election(start, load_settings(), bootstrap) == "started"
+        assert retry_during_election(start, load_settings(), bootstrap) == "started"
     else:
         with pytest.raises(ClusterError, match="no answer"):
-            despite_an_election(start, load_settings(), bootstrap)
+            retry_during_election(start, load_settings(), bootstrap)
     assert len(begun) == starts
 
 
 def test_a_description_without_an_answer_fails_the_start_and_not_every_later_event():
-    with socket.socket() as nobody, mock.patch.object(topic_facts, "ANSWER_TIMEOUT_S", 0.1):
+    with socket.socket() as nobody, mock.patch.object(topic_facts, "RESPONSE_TIMEOUT_S", 0.1):
         nobody.bind(("127.0.0.1", 0))
         bootstrap = f"127.0.0.1:{nobody.getsockname()[1]}"
         with pytest.raises(ClusterError, match="could not describe"):
-            InputTopics(load_settings(), bootstrap, lasting_admin({"bootstrap.servers": bootstrap, "log_level": 0}))
+            InputTopics(
+                load_settings(), bootstrap, create_reconnecting_admin({"bootstrap.servers": bootstrap, "log_level": 0})
+            )

@@ -122,7 +122,7 @@ def test_only_the_first_wait_asks_for_metadata_to_get_a_producer_id_early(wait, 
             return super().list_topics(topic, timeout_s)
 
     monkeypatch.setattr(producer_module, "Producer", Observed)
-    monkeypatch.setattr(producer_module, "_ASK_EVERY_S", 600)
+    monkeypatch.setattr(producer_module, "_PROBE_INTERVAL_S", 600)
     producer = EventProducer(CONFIG | {"linger.ms": 60_000})
     errors = []
     producer.produce("results", b"first", b"key", 0, lambda error, _: errors.append(error))

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, ThrottleEvent
 
 from epochfence.log.kafka import reconnect
-from epochfence.log.kafka.reconnect import Hearing
+from epochfence.log.kafka.reconnect import StallDetector
 
 HERE = ("results", 0)
 
@@ -45,10 +45,10 @@ class Ear:
         (broker,) = self._cluster.list_topics(timeout=20).brokers.values()
         self._config = {"bootstrap.servers": f"{broker.host}:{broker.port}", "group.id": "reader"}
         self.consumer = _Half(self._config)
-        self.hearing = Hearing()
+        self.hearing = StallDetector()
 
     def lost(self, position: int) -> str | None:
-        return self.hearing.lost(self.consumer, {HERE: position}, self._config)
+        return self.hearing.detect_stall(self.consumer, {HERE: position}, self._config)
 
 
 @pytest.fixture
@@ -66,9 +66,9 @@ def test_a_long_backlog_is_no_silence_while_it_is_read(ear: Ear) -> None:
 
 def test_a_partition_that_could_not_move_is_not_missed(ear: Ear) -> None:
     assert ear.lost(40) is None
-    ear.hearing.paused(HERE)
+    ear.hearing.on_pause(HERE)
     assert ear.lost(40) is None
-    ear.hearing.stood_still()
+    ear.hearing.on_process_suspended()
     assert ear.lost(40) is None
     assert ear.lost(100) is None
     assert ear.lost(100) is None, "it has read everything"
@@ -101,9 +101,9 @@ def test_records_of_a_dead_leader_are_not_missed(ear: Ear, monkeypatch: pytest.M
 def test_a_throttled_consumer_is_not_asked_whether_it_is_lost(monkeypatch):
     now_s = 100.0
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    monkeypatch.setattr(Hearing, "_throttled_until_s", 0.0)
-    hearing = Hearing()
-    Hearing.throttled(ThrottleEvent("broker", 1, 8.0))
+    monkeypatch.setattr(StallDetector, "_throttled_until_s", 0.0)
+    hearing = StallDetector()
+    StallDetector.on_throttle(ThrottleEvent("broker", 1, 8.0))
     now_s += 9
     assert not hearing.is_due
     now_s += 10

@@ -20,13 +20,13 @@ from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka.options import (
     PROTECTED,
     admin_config,
+    group_reader_config,
     open_client,
-    plain_consumer_config,
     processor_consumer_config,
     processor_producer_config,
     reader_config,
     sender_config,
-    sharing_reader_config,
+    user_consumer_config,
 )
 from epochfence.settings import Settings, load_settings
 
@@ -34,7 +34,7 @@ NOWHERE = "127.0.0.1:9"
 CONFIGS: dict[str, tuple[Callable[[Settings], dict[str, Any]], Any]] = {
     "admin": (lambda settings: admin_config(settings, NOWHERE), AdminClient),
     "reader": (lambda settings: reader_config(settings, NOWHERE), Consumer),
-    "sharing_reader": (lambda settings: sharing_reader_config(settings, NOWHERE, "orders"), Consumer),
+    "sharing_reader": (lambda settings: group_reader_config(settings, NOWHERE, "orders"), Consumer),
     "processor_consumer": (lambda settings: processor_consumer_config(settings, NOWHERE, "main-0"), Consumer),
     "processor_producer": (lambda settings: processor_producer_config(settings, NOWHERE, "main-0"), Producer),
     "sender": (lambda settings: sender_config(settings, NOWHERE), Producer),
@@ -129,7 +129,7 @@ def test_a_processor_may_be_held_up_by_a_stopped_transaction_without_losing_its_
 )
 def test_consumers_give_up_on_a_frozen_broker_as_soon_as_senders_unless_the_settings_differ(kafka, timeout_ms):
     consumers = [config(name, kafka=kafka) for name in ("reader", "sharing_reader", "processor_consumer")]
-    for made in [*consumers, plain_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")]:
+    for made in [*consumers, user_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")]:
         assert made["socket.timeout.ms"] == timeout_ms
         assert made["socket.connection.setup.timeout.ms"] == config("sender")["socket.connection.setup.timeout.ms"]
 
@@ -138,7 +138,7 @@ def test_only_a_users_own_consumer_may_read_from_a_follower():
     kafka = {"client.rack": "zone-2"}
     for name in ("reader", "sharing_reader", "processor_consumer"):
         assert "client.rack" not in config(name, kafka=kafka)
-    assert plain_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")["client.rack"] == "zone-2"
+    assert user_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")["client.rack"] == "zone-2"
 
 
 def test_the_read_ahead_of_a_consumer_is_bounded() -> None:

@@ -9,14 +9,14 @@ from confluent_kafka import KafkaError, Producer
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.kafka import admin_requests
-from epochfence.log.kafka.input_topics import InputTopics, Outgoing
+from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.log.kafka.reader import CommittedReader, raise_unless_passing
+from epochfence.log.kafka.reader import CommittedReader, raise_unless_transient
 
 
 def a_reader_says(topic: str) -> Exception | None:
     try:
-        raise_unless_passing(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART), topic, 0)
+        raise_unless_transient(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART), topic, 0)
     except (ClusterError, UsageError) as error:
         return error
     return None
@@ -24,13 +24,15 @@ def a_reader_says(topic: str) -> Exception | None:
 
 def a_sender_says(topic: str) -> Exception | None:
     inputs: Any = InputTopics.__new__(InputTopics)
-    inputs._writable_s = {}
-    return InputTopics.error(inputs, Outgoing(topic, 0, b"", b""), KafkaError(KafkaError._UNKNOWN_TOPIC))
+    inputs._write_verified_at_s = {}
+    return InputTopics.translate_delivery_error(
+        inputs, OutgoingRecord(topic, 0, b"", b""), KafkaError(KafkaError._UNKNOWN_TOPIC)
+    )
 
 
 @pytest.mark.parametrize("says", [a_reader_says, a_sender_says])
 def test_a_topic_that_was_there_is_waited_for_a_minute(says: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_requests, "_absent", {})
+    monkeypatch.setattr(admin_requests, "_missing_topics", {})
     now_s = 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     for now_s, error in (
@@ -47,8 +49,8 @@ def test_a_topic_that_was_there_is_waited_for_a_minute(says: Any, monkeypatch: p
 
 def a_reader_reaches_the_end() -> None:
     end = mock.Mock(error=lambda: KafkaError(KafkaError._PARTITION_EOF), partition=lambda: 0, offset=lambda: 7)
-    with mock.patch("epochfence.log.kafka.reader.LastingConsumer", return_value=mock.Mock(take=lambda *_: [end])):
-        CommittedReader({}, "results").take(1, 0.0)
+    with mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=mock.Mock(take=lambda *_: [end])):
+        CommittedReader({}, "results").poll_batch(1, 0.0)
 
 
 def a_sender_writes() -> None:
@@ -64,7 +66,7 @@ def a_sender_writes() -> None:
 def test_brokers_that_restart_one_after_the_other_do_not_delete_a_topic(
     finds_it: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admin_requests, "_absent", {})
+    monkeypatch.setattr(admin_requests, "_missing_topics", {})
     for now_s in (1_000.0, 1_040.0, 1_080.0):
         with monkeypatch.context() as patch:
             patch.setattr(time, "monotonic", lambda now_s=now_s: now_s)

@@ -41,7 +41,7 @@ def service(monkeypatch):
     monkeypatch.setattr(oauth_tokens, "resolve_name", lambda name: service.token)
     yield service
     service.answers.set()
-    oauth_tokens.token_provider.cache_clear()
+    oauth_tokens.get_token_cache.cache_clear()
 
 
 def token_of(config=reader_config):

@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import AccessError, ClusterError, UsageError
-from epochfence.log.kafka.broker_requirements import broker_faults
+from epochfence.log.kafka.broker_requirements import find_broker_faults
 from epochfence.log.kafka.oauth_tokens import TokenProvider
 from epochfence.log.kafka.options import admin_config, open_client
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
 from epochfence.operations.doctor_cluster_requirements import examine_requests
@@ -44,7 +44,9 @@ def compared(shown, **settings):
         },
         describe_configs=lambda resources, **_: {one: answer(entries(one.name)) for one in resources},
     )
-    found = compare_topics(admin, {"bootstrap.servers": ""}, "", needs=TopicNeeds.of(load_settings(**settings)))
+    found = compare_topics(
+        admin, {"bootstrap.servers": ""}, "", requirements=TopicRequirements.from_settings(load_settings(**settings))
+    )
     assert found.differences.pop(0).topic == "schemas"
     return found
 
@@ -72,7 +74,7 @@ def compared(shown, **settings):
 )
 def test_a_value_is_good_or_differs_or_is_refused(topic, setting, value, settings, verdict):
     found = compared(lambda name, usual: usual | {setting: value} if name == topic else usual, **settings)
-    verdicts = ["refused" if difference.stops_processor("") else "differs" for difference in found.differences]
+    verdicts = ["refused" if difference.blocks_startup("") else "differs" for difference in found.differences]
     assert (verdicts or ["good"]) == [verdict]
 
 
@@ -87,12 +89,12 @@ def test_a_value_is_good_or_differs_or_is_refused(topic, setting, value, setting
 def test_a_hidden_setting_is_not_known_and_no_difference(shown):
     found = compared(shown)
     assert found.differences == []
-    assert "segment.ms is not known: the cluster does not show it for epoch-table" in found.notes()
+    assert "segment.ms is not known: the cluster does not show it for epoch-table" in found.format_warnings()
 
 
 def test_a_misspelt_setting_to_skip_is_refused():
     with pytest.raises(UsageError, match=r"did you mean segment\.ms"):
-        TopicNeeds.of(load_settings(skip_topic_settings=["segments.ms"]))
+        TopicRequirements.from_settings(load_settings(skip_topic_settings=["segments.ms"]))
 
 
 @pytest.mark.parametrize(
@@ -108,8 +110,8 @@ def test_a_misspelt_setting_to_skip_is_refused():
     ],
 )
 def test_a_setting_of_a_single_broker(name, value, topics, said):
-    faults = list(broker_faults({1: {name: value}}, load_settings(), topics))
-    assert [said in fault.sentence for fault in faults] == ([True] if said else [])
+    faults = list(find_broker_faults({1: {name: value}}, load_settings(), topics))
+    assert [said in fault.message for fault in faults] == ([True] if said else [])
 
 
 def test_a_service_without_transactions_is_named():

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from epochfence.errors import UsageError
 from epochfence.log.kafka.options import INPUT_MESSAGE_MAX_BYTES, OUTPUT_MESSAGE_MAX_BYTES
-from epochfence.log.kafka.schema_writing import own_schemas
+from epochfence.log.kafka.schema_writing import get_bundled_schemas
 from epochfence.log.kafka.topic_setup import CALL_TOPICS, INPUT_TOPICS, SCHEMAS, TopicSpec, load_topic_specs, topic_name
 from epochfence.wire import data_files as resources
 from epochfence.wire.fingerprint import schema_key
@@ -106,7 +106,7 @@ def test_docs_and_defaults_do_not_change_the_key_and_a_field_does() -> None:
 
 
 def test_every_schema_has_a_key_of_its_own() -> None:
-    assert set(own_schemas().values()) == {*resources.schema_names(), *resources.earlier_schema_names()}
+    assert set(get_bundled_schemas().values()) == {*resources.schema_names(), *resources.earlier_schema_names()}
 
 
 @pytest.mark.parametrize("text", ["", "[", "5", "{}", '{"type": "record", "name": 5}', '"nothing"'])

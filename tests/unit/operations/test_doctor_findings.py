@@ -10,8 +10,8 @@ from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMeta
 from epochfence.log.kafka.open_transactions import (
     CannotAskError,
     OpenTransaction,
-    _open,
-    security_of,
+    _build_open_transaction,
+    translate_security_config,
 )
 from epochfence.operations.consumer_group_lag import Offsets
 from epochfence.operations.doctor import _not_ready
@@ -125,7 +125,9 @@ def test_the_abort_of_a_later_transaction_says_nothing_about_one_that_hangs(bega
         transaction_start_time_ms=began_ms,
         transaction_timeout_ms=10_000,
     )
-    one = _open(SimpleNamespace(topic="p.results", partition=1), producer, {1003: "id"}, {"id": last}, True)
+    one = _build_open_transaction(
+        SimpleNamespace(topic="p.results", partition=1), producer, {1003: "id"}, {"id": last}, True
+    )
     (finding,) = examine_transactions([one], [one], OFFSETS)
     assert ("kafka-transactions.sh abort" in finding.sentence) == is_named
 
@@ -153,7 +155,7 @@ def test_security_settings_are_translated_and_one_that_cannot_be_is_said_by_name
         "ssl.ca.location": "ca.pem",
         "linger.ms": 3,
     }
-    assert security_of(given) == {
+    assert translate_security_config(given) == {
         "security_protocol": "SASL_SSL",
         "sasl_mechanism": "SCRAM-SHA-512",
         "sasl_plain_username": "u",
@@ -161,7 +163,7 @@ def test_security_settings_are_translated_and_one_that_cannot_be_is_said_by_name
         "ssl_cafile": "ca.pem",
     }
     with pytest.raises(CannotAskError, match=r"^sasl\.oauthbearer\.config under") as error:
-        security_of({"sasl.oauthbearer.config": "secret"})
+        translate_security_config({"sasl.oauthbearer.config": "secret"})
     assert "secret" not in str(error.value)
 
 

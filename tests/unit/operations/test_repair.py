@@ -48,7 +48,7 @@ def decide(log: GappedLog) -> None:
     recovered = start(log)
     task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), recovered.state)
     for number, topic in enumerate(FACTS.input_topics):
-        for record in log.read(topic, task.next_offsets[number], log.ends[topic]):
+        for record in log.read(topic, task.next_offsets[number], log.end_offsets[topic]):
             task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
         task.merge.mark_end(number)
     task.decide(1_000, NOW_MS, log)
@@ -250,13 +250,13 @@ def test_an_audit_sees_a_repair_that_was_edited(change: Callable[[Decision], Dec
 
 
 def no_call_record(log: GappedLog) -> None:
-    log.table(0, b"stranger", b"no call record")
-    log.table(0, b"\xff", b"nor this")
+    log.write_table_row(0, b"stranger", b"no call record")
+    log.write_table_row(0, b"\xff", b"nor this")
     log.commit()
 
 
 def no_checkpoint_at_all(log: GappedLog) -> None:
-    log.table(0, CHECKPOINT_KEY, b"\0\0")
+    log.write_table_row(0, CHECKPOINT_KEY, b"\0\0")
     log.commit()
 
 
@@ -270,10 +270,10 @@ def test_a_table_that_is_wrong_is_made_anew(damage: Callable[[GappedLog], None],
     plan = plan_for(log)
     assert plan.rebuilds_table
     assert plan.gaps == []
-    before = log.ends[FACTS.decisions_topic]
+    before = log.end_offsets[FACTS.decisions_topic]
     offsets = do(log, plan, crash_after)
     assert offsets[0] == [3, 2, 0, 0]
-    assert log.ends[FACTS.decisions_topic] == before, "the truth is not touched"
+    assert log.end_offsets[FACTS.decisions_topic] == before, "the truth is not touched"
     decide_after_completing(log)
     sound(log)
 
@@ -284,7 +284,7 @@ def decide_after_completing(log: GappedLog) -> None:
     if rewrite is not None:
         for transaction in split_table_rewrite(rewrite):
             for key, value in transaction:
-                log.table(0, key, value)
+                log.write_table_row(0, key, value)
             log.commit()
     decide(log)
 
@@ -293,8 +293,8 @@ def decide_after_completing(log: GappedLog) -> None:
 def test_a_start_makes_a_table_anew_whose_checkpoint_no_sealed_decision_carries(changes: dict[str, int]) -> None:
     log = a_log()
     value = log.topics[FACTS.table_topic][-1].value
-    log.table(0, b"stranger", encode_record(OneCall(call()).record))
-    log.table(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.checkpoint(value), **changes)))
+    log.write_table_row(0, b"stranger", encode_record(OneCall(call()).record))
+    log.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.checkpoint(value), **changes)))
     log.commit()
     plan = plan_for(log, named_seq=0)
     assert (plan.needed, plan.refusal) == (False, None)

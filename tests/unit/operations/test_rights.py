@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
+from epochfence.log.kafka.acls_by_role import ROLES, Acl, get_required_acls
 from epochfence.operations.acls import principals_of, roles_named
 
 
@@ -25,13 +25,17 @@ def said(*arguments: str) -> str:
 
 
 def test_only_the_processor_and_a_repair_may_write_decisions() -> None:
-    write = Right("topic", "e.decisions", "WRITE")
-    assert [role for role in ROLES if write in rights_of(role, "e.")] == ["processor", "repair"]
+    write = Acl("topic", "e.decisions", "WRITE")
+    assert [role for role in ROLES if write in get_required_acls(role, "e.")] == ["processor", "repair"]
 
 
 def test_a_client_has_no_right_to_speak_for_another() -> None:
     spoken = {
-        role: {right.name for right in rights_of(role, "") if (right.kind, right.operation) == ("topic", "WRITE")}
+        role: {
+            right.name
+            for right in get_required_acls(role, "")
+            if (right.resource_type, right.operation) == ("topic", "WRITE")
+        }
         for role in ROLES
     }
     assert spoken["planner"] == {"tool-calls", "timeouts", "results"}  # results, for the tools that it runs itself
@@ -53,13 +57,13 @@ def test_the_commands_say_every_right_and_no_other() -> None:
     needed = {
         (
             f"User:{role}",
-            "--" + right.kind.replace(" ", "-"),
+            "--" + right.resource_type.replace(" ", "-"),
             right.name,
             "prefixed" if right.prefixed else "literal",
             "".join(word.capitalize() for word in right.operation.split("_")),
         )
         for role in ROLES
-        for right in rights_of(role, "e.")
+        for right in get_required_acls(role, "e.")
     }
     assert commanded == needed
 
@@ -73,12 +77,12 @@ def test_strimzis_users_have_the_same_rights() -> None:
     decisions = {"type": "topic", "name": "e.decisions", "patternType": "literal"}
     views = {"type": "group", "name": "e.view.", "patternType": "prefix"}
     assert [rule["operations"] for rule in rules if rule["resource"] in (decisions, views)] == [["Read"], ["Read"]]
-    assert len(rules) == len(rights_of("reader", "e."))
+    assert len(rules) == len(get_required_acls("reader", "e."))
 
 
 def test_json_is_a_right_a_line() -> None:
     lines = [json.loads(line) for line in said("--role", "processor", "--json", "--prefix", "").splitlines()]
-    assert len(lines) == len(rights_of("processor", ""))
+    assert len(lines) == len(get_required_acls("processor", ""))
     # Without a prefix the slots' names may be any.
     assert lines[-1] == {
         "role": "processor",
@@ -106,7 +110,7 @@ def test_a_principal_with_two_roles_is_one_strimzi_user_with_the_rights_of_both(
     users = yaml.safe_load_all(said("--principal=planner=shop", "--principal=compensator=shop", "--format=strimzi"))
     (agent,) = (user for user in users if user["metadata"]["name"] == "shop")
     rules = agent["spec"]["authorization"]["acls"]
-    rights = {*rights_of("planner", "epochfence."), *rights_of("compensator", "epochfence.")}
+    rights = {*get_required_acls("planner", "epochfence."), *get_required_acls("compensator", "epochfence.")}
     assert sum(len(rule["operations"]) for rule in rules) == len(rights)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from epochfence.errors import LogError
 from epochfence.log.interface import CommittedRecord
-from epochfence.log.kafka.reader import Fetched
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.kafka.reader import FetchedBatch
+from epochfence.log.sealed_records import SealFilter
 from epochfence.protocol.decisions import Chain, Checkpoint
 from epochfence.protocol.seal import Head, Seal, seq_named_in
 from epochfence.wire.codec import NoLookup, OutputDecoder
@@ -124,39 +124,39 @@ def test_a_glance_says_of_each_decision_what_all_of_it_says() -> None:
 
 
 def test_a_reader_is_given_a_transaction_when_it_is_whole_and_may_keep_no_position_inside_it() -> None:
-    reader = SealedRecords("decisions", DECODER)
+    reader = SealFilter("decisions", DECODER)
     run = next(run for run in transactions(records()) if len(run) > 2)
     first, second, *rest = run
-    got = reader.of(Fetched([first, second], {0: second.offset + 1}, set()))
+    got = reader.add_batch(FetchedBatch([first, second], {0: second.offset + 1}, set()))
     assert got == ([], {}, {})
-    got = reader.of(Fetched(rest, {0: run[-1].offset + 1}, set()))
+    got = reader.add_batch(FetchedBatch(rest, {0: run[-1].offset + 1}, set()))
     assert got == (run, {0: run[-1].offset + 1}, {0: run[-1].offset + 1})
 
 
 def test_a_reader_at_the_end_has_caught_up_with_a_tail_that_nothing_seals() -> None:
-    reader = SealedRecords("decisions", DECODER)
+    reader = SealFilter("decisions", DECODER)
     first, *_, last = next(run for run in transactions(records()) if len(run) > 2)
-    got = reader.of(Fetched([first], {0: last.offset}, {0}))
+    got = reader.add_batch(FetchedBatch([first], {0: last.offset}, {0}))
     assert got == ([], {}, {0: last.offset})
-    assert reader.to_pause([0, 1]) == set()
+    assert reader.select_partitions_to_pause([0, 1]) == set()
 
 
 def test_a_reader_that_looks_back_gives_out_only_what_was_asked_for() -> None:
     told = records()
     start = told[len(told) // 2].offset
-    reader = SealedRecords("decisions", DECODER, {0: start})
-    got = reader.of(Fetched(told, {0: told[-1].offset + 1}, set()))
+    reader = SealFilter("decisions", DECODER, {0: start})
+    got = reader.add_batch(FetchedBatch(told, {0: told[-1].offset + 1}, set()))
     assert [one.offset for one in got.records] == [one.offset for one in told if one.offset >= start]
 
 
 def test_a_reader_is_not_given_what_follows_upon_lost_decisions() -> None:
     told = records()
     whole = list(transactions(told))
-    reader = SealedRecords("decisions", DECODER)
+    reader = SealFilter("decisions", DECODER)
     for record in whole[0]:
-        reader.take(record)
+        reader.add(record)
     *before, last = whole[2]
     for record in before:
-        reader.take(record)
+        reader.add(record)
     with pytest.raises(LogError, match=r"decisions\[0\]: seq \d+ is missing"):
-        reader.take(last)
+        reader.add(last)

@@ -163,8 +163,8 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
     sent = [
         decode(key, value)
         for topic, decode in zip(INPUT_TOPICS, event_decoders(NoLookup()), strict=True)
-        for number in range(log.facts.partition_count)
-        for _, _, key, value in log.rows(topic, number, 0, 9)
+        for number in range(log.topic_metadata.partition_count)
+        for _, _, key, value in log.read_rows(topic, number, 0, 9)
     ]
     log.close()
     requests, _, story_of = fenced_story(0, b"{}", 0, random.Random(1))

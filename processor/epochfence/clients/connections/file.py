@@ -22,11 +22,11 @@ from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import SearchQueue
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, LogConnection, OwnerLoop
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
-from epochfence.log.committed_decision import CommittedDecision, decision_of
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.file import messages
-from epochfence.log.file.database import LogFile, Row, errors_named
+from epochfence.log.file.database import LogFile, Row, translate_file_errors
 from epochfence.log.file.history import FileSchemaLookup
-from epochfence.log.file.messages import DecisionRecord, EventToAppend, Messages, Refused, Taken
+from epochfence.log.file.messages import AppendAck, AppendNack, DecisionRecord, EventToAppend, MessageParser
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
@@ -79,13 +79,13 @@ class _PendingAppend(NamedTuple):
 class _ProcessorSocket(asyncio.Protocol):
     """Splits the byte stream from the processor into messages."""
 
-    def __init__(self, on_message: Callable[[messages.Message], None]) -> None:
+    def __init__(self, on_message: Callable[[messages.SocketMessage], None]) -> None:
         self._on_message = on_message
-        self._parser = Messages()
+        self._parser = MessageParser()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        for message in self._parser.of(data):
+        for message in self._parser.feed(data):
             self._on_message(message)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -164,7 +164,7 @@ class FileConnection(LogConnection):
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
         self._path = path
-        self._options = ProcessorOptions.of(settings)
+        self._options = ProcessorOptions.from_settings(settings)
         self._max_body_bytes = settings.max_body_bytes
         self._decoder = OutputDecoder(FileSchemaLookup(path))
         self._decode_call = EventDecoder("tool-calls", FileSchemaLookup(path))
@@ -182,7 +182,7 @@ class FileConnection(LogConnection):
         """Live decisions that arrive while `_catch_up` reads the file. None at other times."""
         self._outgoing: list[bytes] = []
         self._recent = RecentRecords(
-            lambda record: decision_of(self._topic_metadata.decisions_topic, record, self._decoder)
+            lambda record: decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
         )
         self._short_searches = SearchQueue(self._read_file)
         self._long_searches = SearchQueue(self._read_file)
@@ -322,7 +322,7 @@ class FileConnection(LogConnection):
             if offset is None:
                 self._send(pending.event.message)
             else:
-                self._handle_message(Taken(request_id, pending.event.partition, offset))
+                self._handle_message(AppendAck(request_id, pending.event.partition, offset))
 
     def _require_same_log(self, state: file_reading.CatchUpState, decisions_topic_id: str) -> None:
         """Raise AnotherLogError unless the file matches both the processor's log and what was read before."""
@@ -341,7 +341,7 @@ class FileConnection(LogConnection):
         """Queue an event until the end of this loop iteration, so that the batch shares one transaction."""
         if not self._outgoing:
             self.home.loop.call_soon(self._flush)
-        self._outgoing.append(messages.said(message))
+        self._outgoing.append(messages.encode_append(message))
         if len(self._outgoing) >= _SEND_BATCH_SIZE:
             self._flush()
 
@@ -352,7 +352,7 @@ class FileConnection(LogConnection):
         if outgoing and self._transport is not None and not self._transport.is_closing():
             self._transport.write(b"".join(outgoing))
 
-    def _handle_message(self, message: messages.Message) -> None:
+    def _handle_message(self, message: messages.SocketMessage) -> None:
         """Handle a decision, acknowledgement, rejection or handshake from the processor."""
         if isinstance(message, DecisionRecord):
             if self._deferred_decisions is not None:
@@ -360,23 +360,23 @@ class FileConnection(LogConnection):
             elif message.offset >= self._positions[message.partition]:
                 self._positions[message.partition] = message.offset + 1
                 self._deliver(message)
-        elif isinstance(message, Taken):
+        elif isinstance(message, AppendAck):
             self._acknowledge(message)
-        elif isinstance(message, Refused):
+        elif isinstance(message, AppendNack):
             if not isinstance(message.error, UsageError):
                 self._write_failure = str(message.error), time.monotonic()
-            pending = self._unacknowledged.pop(message.number, None)
+            pending = self._unacknowledged.pop(message.request_id, None)
             if pending is not None and not pending.future.done():
                 pending.future.set_exception(message.error)
         elif isinstance(message, bytes) and not self._handshake.done():
             self._handshake.set_result(json.loads(message))
 
-    def _acknowledge(self, ack: Taken) -> None:
+    def _acknowledge(self, ack: AppendAck) -> None:
         """Resolve the pending append or ping with this request id."""
-        ping = self._pings.pop(ack.number, None)
+        ping = self._pings.pop(ack.request_id, None)
         if ping is not None and not ping.done():
             ping.set_result(True)
-        pending = self._unacknowledged.pop(ack.number, None)
+        pending = self._unacknowledged.pop(ack.request_id, None)
         if pending is not None:
             self._write_failure = None
             self._written[pending.event.topic, ack.partition] = ack.offset
@@ -393,11 +393,11 @@ class FileConnection(LogConnection):
     def _deliver(self, message: DecisionRecord) -> None:
         """Pass a committed decision to the cache, to every reader, and to the watches on its call."""
         record = CommittedRecord(*message)
-        self._recent.follow(record)
+        self._recent.append(record)
         committed = None
         if self._watches.is_watched(record.key):
             try:
-                committed = decision_of(self._topic_metadata.decisions_topic, record, self._decoder)
+                committed = decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
             except LogError as error:
                 self._watches.fail(error)
         for buffer in self._live_buffers:
@@ -406,7 +406,7 @@ class FileConnection(LogConnection):
             self._watches.deliver(record.key, committed)
 
     def _decode(self, record: DecisionRecord | CommittedRecord) -> CommittedDecision:
-        return decision_of(self._topic_metadata.decisions_topic, CommittedRecord(*record), self._decoder)
+        return decode_committed(self._topic_metadata.decisions_topic, CommittedRecord(*record), self._decoder)
 
     # ---- appending --------------------------------------------------------------------------------------------------
 
@@ -426,7 +426,9 @@ class FileConnection(LogConnection):
         last_written = self._written.get((topic, partition))
         min_offset = self._input_ends[base_topic, partition] if last_written is None else last_written + 1
         future: asyncio.Future[Appended] = self.home.loop.create_future()
-        self._unacknowledged[message.number] = _PendingAppend(SentEvent(message, topic, partition, min_offset), future)
+        self._unacknowledged[message.request_id] = _PendingAppend(
+            SentEvent(message, topic, partition, min_offset), future
+        )
         if self._deferred_decisions is None:
             self._send(message)  # otherwise `_catch_up` sends it
         return await future
@@ -481,19 +483,21 @@ class FileConnection(LogConnection):
         if self._can_ping and self._transport is not None and not self._transport.is_closing():
             self._last_request_id += 1
             pong = self._pings[self._last_request_id] = self.home.loop.create_future()
-            self._transport.write(messages.said(EventToAppend(self._last_request_id, messages.PING, b"", b"")))
+            self._transport.write(messages.encode_append(EventToAppend(self._last_request_id, messages.PING, b"", b"")))
             if await pong:
                 return dict(self._positions)
         partitions = range(self.partition_count)
         return await self._read_file(
-            lambda log: {partition: log.end("decisions", partition) for partition in partitions}
+            lambda log: {partition: log.end_offset("decisions", partition) for partition in partitions}
         )
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
         """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""
         partitions = range(self.partition_count)
         return await self._read_file(
-            lambda log: {partition: log.since("decisions", partition, timestamp_ms) for partition in partitions}
+            lambda log: {
+                partition: log.find_offset_by_time("decisions", partition, timestamp_ms) for partition in partitions
+            }
         )
 
     def _require_open(self) -> None:
@@ -551,7 +555,7 @@ class FileConnection(LogConnection):
         """Read the record at `offset`, if any. `topic` excludes the prefix."""
 
         def read(log: LogFile) -> list[Row]:
-            return list(log.rows(topic, partition, offset, offset + 1))
+            return list(log.read_rows(topic, partition, offset, offset + 1))
 
         rows = await self._short_searches.submit((partition, topic, offset), read)
         return rows[0] if rows else None
@@ -565,7 +569,7 @@ class FileConnection(LogConnection):
     async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
         read = partial(file_reading.read_records_near, anchor, lookback)
         records = await self._short_searches.submit((anchor.partition, "decisions", anchor.offset), read)
-        return [decision_of(self._topic_metadata.decisions_topic, record, self._decoder) for record in records]
+        return [decode_committed(self._topic_metadata.decisions_topic, record, self._decoder) for record in records]
 
     async def _fetch_checkpoint(self) -> Checkpoint | None:
         return await self._read_file(partial(file_reading.read_newest_checkpoint, self._decoder))
@@ -591,5 +595,5 @@ def encode_record(event: Event, prefix: str) -> tuple[bytes, bytes]:
 def _with_open_file(path: Path, prefix: str, query: Callable[[LogFile], Returned]) -> Returned:
     """Run `query` on the log file, adding the path to any SQLite error."""
     # The file is opened each time, because a SQLite connection must not be used after a fork.
-    with LogFile(path, prefix=prefix) as log, errors_named(path):
+    with LogFile(path, prefix=prefix) as log, translate_file_errors(path):
         return query(log)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from epochfence.errors import LogError
-from epochfence.log.committed_decision import CommittedDecision, newest_of_key
+from epochfence.log.committed_decision import CommittedDecision, collect_newest_by_key
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.messages import DecisionRecord, EventToAppend
 from epochfence.log.interface import CommittedRecord, TopicFacts
@@ -52,21 +52,23 @@ def read_catch_up_state(
     log: LogFile,
 ) -> CatchUpState:
     """Read what a disconnected client has missed since `positions`."""
-    partitions = range(log.facts.partition_count)
-    ends = {partition: log.end("decisions", partition) for partition in partitions}
+    partitions = range(log.topic_metadata.partition_count)
+    ends = {partition: log.end_offset("decisions", partition) for partition in partitions}
     missed = []
     for partition, start in positions.items():
         new_records = (
-            DecisionRecord(partition, *row) for row in log.rows("decisions", partition, start, ends[partition])
+            DecisionRecord(partition, *row) for row in log.read_rows("decisions", partition, start, ends[partition])
         )
         missed += [record for record in new_records if is_watched(record.key)]
     offset_by_request_id = {}
     for message, topic, input_partition, start in unacknowledged:
-        offset = log.find(topic.removeprefix(log.prefix), input_partition, start, message.key, message.value)
+        offset = log.find_offset(topic.removeprefix(log.prefix), input_partition, start, message.key, message.value)
         if offset is not None:
-            offset_by_request_id[message.number] = offset
-    input_ends = {(topic, partition): log.end(topic, partition) for topic in INPUT_TOPICS for partition in partitions}
-    return CatchUpState(log.facts, ends, input_ends, missed, offset_by_request_id)
+            offset_by_request_id[message.request_id] = offset
+    input_ends = {
+        (topic, partition): log.end_offset(topic, partition) for topic in INPUT_TOPICS for partition in partitions
+    }
+    return CatchUpState(log.topic_metadata, ends, input_ends, missed, offset_by_request_id)
 
 
 def read_decisions_from(
@@ -79,15 +81,15 @@ def read_decisions_from(
     pending although its result is in the archive.
     """
     records: list[DecisionRecord] = []
-    ends = {partition: log.end("decisions", partition) for partition in positions}
+    ends = {partition: log.end_offset("decisions", partition) for partition in positions}
     for partition, start in positions.items():
         if start > ends[partition]:
             raise LogError(
-                f"{log.facts.decisions_topic}[{partition}] ends at offset {ends[partition]}, before {start}, where the "
+                f"{log.topic_metadata.decisions_topic}[{partition}] ends at offset {ends[partition]}, before {start}, where the "
                 "reading was to go on: the log is an older copy, or another one"
             )
-        if is_first_read and start < (first_offset := log.begin("decisions", partition)):
-            records += (DecisionRecord(partition, *row) for row in log.kept_decisions(partition, start))
+        if is_first_read and start < (first_offset := log.start_offset("decisions", partition)):
+            records += (DecisionRecord(partition, *row) for row in log.read_retained_decisions(partition, start))
             start = first_offset
         records += _read_contiguous(log, partition, start, min(ends[partition], start + _BATCH_SIZE))
     if records:
@@ -100,7 +102,7 @@ def _read_contiguous(log: LogFile, partition: int, start: int, end: int) -> list
     """Read the decisions at offsets [start, end). Raises LogError on a gap."""
     records: list[DecisionRecord] = []
     expected_offset = start
-    for row in log.rows("decisions", partition, start, end, whole=True):
+    for row in log.read_rows("decisions", partition, start, end, fail_if_archived=True):
         record = DecisionRecord(partition, *row)
         if record.offset != expected_offset:
             break
@@ -108,7 +110,7 @@ def _read_contiguous(log: LogFile, partition: int, start: int, end: int) -> list
         expected_offset += 1
     if expected_offset < end:
         raise LogError(
-            f"{log.facts.decisions_topic}[{partition}] has no decision at offset {expected_offset}, and has later ones: "
+            f"{log.topic_metadata.decisions_topic}[{partition}] has no decision at offset {expected_offset}, and has later ones: "
             "another program has deleted it. Restore the log from a copy"
         )
     return records
@@ -122,17 +124,17 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
     """
     records: list[DecisionRecord] = []
     next_offsets = {}
-    for partition in range(log.facts.partition_count):
+    for partition in range(log.topic_metadata.partition_count):
         start = positions.get(partition, 0)
-        first_offset = log.begin("decisions", partition)
-        tail_start = log.end("decisions", partition) - _TAIL_SIZE
+        first_offset = log.start_offset("decisions", partition)
+        tail_start = log.end_offset("decisions", partition) - _TAIL_SIZE
         if tail_start <= max(start, first_offset):
             continue
-        keys = {key for _, _, key, _ in log.unfinished_rows(partition)} - {CHECKPOINT_KEY}
+        keys = {key for _, _, key, _ in log.read_unfinished(partition)} - {CHECKPOINT_KEY}
         if keys:
             records += (
                 DecisionRecord(partition, *row)
-                for row in log.of_keys("decisions", partition, start, tail_start, keys, whole=False)
+                for row in log.read_by_keys("decisions", partition, start, tail_start, keys, fail_if_archived=False)
             )
         next_offsets[partition] = tail_start
     if records:
@@ -152,7 +154,7 @@ def read_decisions_before(
     Earlier calls that used the same call_id have a different incarnation and are ignored.
     """
     newest_first: list[CommittedDecision] = []
-    for row in log.of_key("decisions", anchor.partition, anchor.decision.call_id.encode(), anchor.offset):
+    for row in log.read_newest_first("decisions", anchor.partition, anchor.decision.call_id.encode(), anchor.offset):
         committed = decode(DecisionRecord(anchor.partition, *row))
         if committed.decision.incarnation == anchor.decision.incarnation:
             newest_first.append(committed)
@@ -170,22 +172,22 @@ def read_records_near(anchor: CommittedDecision, lookback: int, log: LogFile) ->
     """Read the records with `anchor`'s call_id among the `lookback` records before it, up to NEARBY_BYTES."""
     partition = anchor.partition
     key = anchor.decision.call_id.encode()
-    start = max(anchor.offset - lookback, log.begin("decisions", partition))
-    rows = log.of_keys("decisions", partition, start, anchor.offset, [key])
-    return newest_of_key((CommittedRecord(partition, *row) for row in rows), key)
+    start = max(anchor.offset - lookback, log.start_offset("decisions", partition))
+    rows = log.read_by_keys("decisions", partition, start, anchor.offset, [key])
+    return collect_newest_by_key((CommittedRecord(partition, *row) for row in rows), key)
 
 
 def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint | None:
     """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
-    for partition in range(log.facts.partition_count):
-        checkpoints += [decoder.checkpoint(row[1]) for row in log.in_table(partition, '"key" = ?', CHECKPOINT_KEY)]
+    for partition in range(log.topic_metadata.partition_count):
+        checkpoints += [decoder.checkpoint(row[1]) for row in log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)]
     return max(checkpoints, key=lambda checkpoint: checkpoint.stream_time_ms, default=None)
 
 
 def read_call_records(decoder: OutputDecoder, log: LogFile) -> Iterator[CallRecord]:
     """Yield the calls in the epoch table, skipping its checkpoint and ledger rows."""
-    for partition in range(log.facts.partition_count):
-        for _, _, key, value in log.table_rows(partition):
+    for partition in range(log.topic_metadata.partition_count):
+        for _, _, key, value in log.read_table(partition):
             if key != CHECKPOINT_KEY and not is_ledger_row(key):
                 yield decoder.record(value)

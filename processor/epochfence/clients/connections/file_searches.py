@@ -12,7 +12,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from epochfence.log.file.database import LogFile, errors_named
+from epochfence.log.file.database import LogFile, translate_file_errors
 
 Found = TypeVar("Found")
 
@@ -70,7 +70,7 @@ def _run_batch(batch: list[_PendingSearch], log: LogFile) -> list[Any]:
     results: list[Any] = []
     for search in batch:
         try:
-            with errors_named(log.path):
+            with translate_file_errors(log.path):
                 results.append(None if search.future.done() else search.query(log))
         except Exception as error:  # noqa: BLE001 - its caller gets it
             results.append(error)

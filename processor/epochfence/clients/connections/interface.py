@@ -22,7 +22,7 @@ from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
 from epochfence.errors import EpochfenceError, MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicFacts
-from epochfence.log.recent_records import RecentRecords, bodies_of
+from epochfence.log.recent_records import RecentRecords, get_bodies
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.system.clock import wall_clock_ms
@@ -252,36 +252,36 @@ class LogConnection(LogReader, ABC):
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """Fetch one decision by `seq`. Raises LogError if there is none."""
         cache_key = "decision", partition, seq
-        committed: CommittedDecision | None = self._recent.kept(cache_key)
+        committed: CommittedDecision | None = self._recent.get_cached(cache_key)
         if committed is None:
-            committed = await self._search_cache(partition, lambda: self._recent.decision(partition, seq))
+            committed = await self._search_cache(partition, lambda: self._recent.get_decision(partition, seq))
         if committed is None:
             committed = await self._fetch_decision(partition, seq)
-            self._recent.keep(cache_key, committed, *bodies_of(committed))
+            self._recent.cache_result(cache_key, committed, *get_bodies(committed))
         return committed
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
         """Fetch the ToolCall at `offset`. Raises LogError if there is none."""
         cache_key = "call", partition, offset
-        call: ToolCall | None = self._recent.kept(cache_key)
+        call: ToolCall | None = self._recent.get_cached(cache_key)
         if call is None:
             call = await self._fetch_tool_call(partition, offset)
-            self._recent.keep(cache_key, call, call.arguments)
+            self._recent.cache_result(cache_key, call, call.arguments)
         return call
 
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
-        earlier = await self._search_cache(found.partition, lambda: self._recent.before(found, enough))
+        earlier = await self._search_cache(found.partition, lambda: self._recent.get_earlier_decisions(found, enough))
         if earlier is None:
             earlier = await self._fetch_decisions_before(found, enough)
-            self._recent.keep_first_decisions(found, list(earlier))
+            self._recent.cache_earlier_decisions(found, list(earlier))
         return earlier
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """Prefetch the call's decisions among roughly `back` records before `found`, unless they are cached."""
-        if self._recent.has(found.partition, found.offset):
+        if self._recent.covers(found.partition, found.offset):
             # Nothing to prefetch: `decision` will be served from the cache.
             return []
         return await self._fetch_decisions_near(found, back)

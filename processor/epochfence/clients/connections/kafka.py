@@ -27,27 +27,27 @@ from epochfence.clients.connections.log_reader import BatchWithVoidTail
 from epochfence.clients.reading.epoch_table import read_table
 from epochfence.clients.reading.group_reading import KafkaGroupReader, OffsetLoader
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
-from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import CommittedRecord, look_back_from
-from epochfence.log.kafka.acls_by_role import TOPIC, Right, in_words, missing_rights, refuse_without
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, list_offsets, missing_right
-from epochfence.log.kafka.archive_location import noted_folder
-from epochfence.log.kafka.async_reader import CommittedReading
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
+from epochfence.log.interface import CommittedRecord, get_lookback_offset
+from epochfence.log.kafka.acls_by_role import TOPIC, Acl, find_missing_acls, format_missing_acls, raise_for_missing_acls
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, list_offsets, missing_acl_error
+from epochfence.log.kafka.archive_location import fetch_archive_directory
+from epochfence.log.kafka.async_reader import AsyncCommittedReader
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.input_topics import InputTopics, Outgoing
+from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
 from epochfence.log.kafka.options import (
+    group_reader_config,
+    low_latency_sender_config,
     reader_config,
-    sharing_reader_config,
-    waiting_sender_config,
 )
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.log.kafka.reader import Fetched, KafkaHistory
+from epochfence.log.kafka.reader import FetchedBatch, KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import topic_facts
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.recent_records import RecentRecords
-from epochfence.log.sealed_records import Sealed, SealedRecords
+from epochfence.log.sealed_records import SealedBatch, SealFilter
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
@@ -97,13 +97,13 @@ class KafkaConnection(LogConnection):
         self._admin = open_admin(settings, bootstrap)
         try:
             config = reader_config(settings, bootstrap)
-            self._topic_metadata = topic_facts(self._admin, config, settings.topic_prefix, refuse_copy=True)
+            self._topic_metadata = fetch_topic_metadata(self._admin, config, settings.topic_prefix, reject_copy=True)
             self._inputs = InputTopics(settings, bootstrap, self._admin, self._topic_metadata.partition_count)
             decisions_topic = self._topic_metadata.decisions_topic
-            missing = missing_rights(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
-            if Right(TOPIC, decisions_topic, "READ") in missing:
-                raise missing_right(f"read {decisions_topic}", f"READ on the topic {decisions_topic}")
-            self._reported_acls: set[Right] = set()
+            missing = find_missing_acls(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
+            if Acl(TOPIC, decisions_topic, "READ") in missing:
+                raise missing_acl_error(f"read {decisions_topic}", f"READ on the topic {decisions_topic}")
+            self._reported_acls: set[Acl] = set()
             self._checked_roles: set[Role] = set()
             self._warn_missing_acls("reader", missing)
             self._schema_lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
@@ -112,12 +112,12 @@ class KafkaConnection(LogConnection):
             close_admin(self._admin)
             raise
         self._point_lookup = PointLookup(settings, bootstrap, self._topic_metadata, self._schema_lookup, self._admin)
-        self._producer = EventProducer(waiting_sender_config(settings, bootstrap))
+        self._producer = EventProducer(low_latency_sender_config(settings, bootstrap))
         decoder = OutputDecoder(self._schema_lookup)
         self._decoder = decoder
-        self._seal_filter = SealedRecords(self._topic_metadata.decisions_topic, self._decoder)
+        self._seal_filter = SealFilter(self._topic_metadata.decisions_topic, self._decoder)
         # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
-        self._recent = RecentRecords(lambda record: decision_of(decisions_topic, record, decoder))
+        self._recent = RecentRecords(lambda record: decode_committed(decisions_topic, record, decoder))
         self._initial_positions = dict(self._positions)
         """Partition -> offset of `decisions` at which the follower started."""
         self._feeds: set[FollowerFeed] = set()
@@ -149,7 +149,7 @@ class KafkaConnection(LogConnection):
         self._watches.fail(ConnectionClosedError())
         try:
             await asyncio.gather(*self._tasks, return_exceptions=True)
-            await self._loop.run_in_executor(self._producer_thread, self._producer.flush, ANSWER_TIMEOUT_S)
+            await self._loop.run_in_executor(self._producer_thread, self._producer.flush, RESPONSE_TIMEOUT_S)
         except Exception as error:  # noqa: BLE001 - events without an acknowledgement fail below
             log.warning("not every event was acknowledged", why=str(error), kind=type(error).__name__)
         finally:
@@ -197,15 +197,17 @@ class KafkaConnection(LogConnection):
         Raises ClusterError if no acknowledgement arrives, in which case the event may still have been written.
         """
         stop_if_abandoned()
-        if not self._inputs.is_writable(type(event)):
+        if not self._inputs.is_write_verified(type(event)):
             await self.require_right_to_write(type(event))
-        outgoing = self._inputs.outgoing(event)
+        outgoing = self._inputs.build_record(event)
         ack_future: asyncio.Future[Appended] = self._loop.create_future()
 
         def on_delivery(error: KafkaError | None, message: Message | None) -> None:
             if error is not None:
                 self._loop.call_soon_threadsafe(self._undecided_since_s.pop, outgoing.partition, None)
-                self._loop.call_soon_threadsafe(_fail_if_pending, ack_future, self._inputs.error(outgoing, error))
+                self._loop.call_soon_threadsafe(
+                    _fail_if_pending, ack_future, self._inputs.translate_delivery_error(outgoing, error)
+                )
             else:
                 offset = None if message is None else message.offset()
                 assert offset is not None
@@ -220,7 +222,7 @@ class KafkaConnection(LogConnection):
         position = await ack_future
         if isinstance(event, ToolCall) and not is_request(event):
             event_copy = replace(event, labels=dict(event.labels))
-            self._recent.keep(("call", position.partition, position.offset), event_copy, event.arguments)
+            self._recent.cache_result(("call", position.partition, position.offset), event_copy, event.arguments)
         return position
 
     def require_progress(self) -> None:
@@ -233,14 +235,14 @@ class KafkaConnection(LogConnection):
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """Raise AccessError unless this connection may write events of type `kind`. Success is cached for 2 s."""
-        if not self._inputs.is_writable(kind, _ACL_CACHE_TTL_S):
+        if not self._inputs.is_write_verified(kind, _ACL_CACHE_TTL_S):
             await self._run_in_lookup_thread(self._require_write_access, kind)
 
     def _require_write_access(self, event_type: type[Event]) -> None:
         # A planner's ACLs are checked on its first call instead of at startup.
         if event_type is ToolCall:
             self._check_acls("planner")
-        self._inputs.require_right_to_write(event_type)
+        self._inputs.require_write_access(event_type)
 
     async def check_rights(self, role: Role) -> None:
         """Log the role's missing topic ACLs, once. Raises AccessError if the "agent" role is missing a WRITE ACL."""
@@ -250,20 +252,22 @@ class KafkaConnection(LogConnection):
         if role in self._checked_roles:
             return
         prefix = self._settings.topic_prefix
-        missing = missing_rights(self._admin, role, prefix, (TOPIC,))
+        missing = find_missing_acls(self._admin, role, prefix, (TOPIC,))
         # Without write access, an agent would run tools that it can neither abort nor undo.
         if role == "agent":
-            refuse_without(role, [right for right in missing if right.operation == "WRITE"])
+            raise_for_missing_acls(role, [right for right in missing if right.operation == "WRITE"])
         self._checked_roles.add(role)
         # A planner needs this ACL only to run tools itself, and `Planner.run` checks it then.
-        results_acl = Right(TOPIC, topic_name(prefix, "results"), "WRITE")
+        results_acl = Acl(TOPIC, topic_name(prefix, "results"), "WRITE")
         self._warn_missing_acls(role, [right for right in missing if right != results_acl])
 
-    def _warn_missing_acls(self, role: Role, missing: list[Right]) -> None:
+    def _warn_missing_acls(self, role: Role, missing: list[Acl]) -> None:
         """Log each missing ACL once."""
         if unreported := [right for right in missing if right not in self._reported_acls]:
             self._reported_acls.update(unreported)
-            log.warning("a right is missing, and work that needs it will fail", why=in_words(role, unreported))
+            log.warning(
+                "a right is missing, and work that needs it will fail", why=format_missing_acls(role, unreported)
+            )
 
     def _acknowledge(self, ack_future: "asyncio.Future[Appended]", position: Appended) -> None:
         # A partition's acknowledgements arrive in order, so this offset never decreases.
@@ -271,7 +275,7 @@ class KafkaConnection(LogConnection):
         if not ack_future.done():  # its caller may have been cancelled
             ack_future.set_result(position)
 
-    def _try_produce(self, outgoing: Outgoing, on_delivery: Any) -> bool:
+    def _try_produce(self, outgoing: OutgoingRecord, on_delivery: Any) -> bool:
         """Enqueue the event. Return False if the producer's queue is full."""
         self._require_open()
         if self._fatal_error is not None:
@@ -282,7 +286,7 @@ class KafkaConnection(LogConnection):
         except BufferError:
             return False
         except KafkaException as error:
-            raise self._inputs.error(outgoing, error.args[0]) from None
+            raise self._inputs.translate_delivery_error(outgoing, error.args[0]) from None
         return True
 
     async def _poll_producer(self) -> None:
@@ -362,14 +366,14 @@ class KafkaConnection(LogConnection):
         """
         config = reader_config(self._settings, self._bootstrap)
         topic = self._topic_metadata.decisions_topic
-        async with _closing(CommittedReading(config, topic, positions)) as consumer:
+        async with _closing(AsyncCommittedReader(config, topic, positions)) as consumer:
             while not self._closing:
                 fetched = await consumer.fetch()
                 for record in fetched.records:
-                    for sealed in self._seal_filter.take(record):
-                        self._recent.follow(sealed)
+                    for sealed in self._seal_filter.add(record):
+                        self._recent.append(sealed)
                         if self._watches.is_watched(sealed.key):
-                            self._watches.deliver(sealed.key, decision_of(topic, sealed, self._decoder))
+                            self._watches.deliver(sealed.key, decode_committed(topic, sealed, self._decoder))
                     positions[record.partition] = record.offset + 1
                     self._undecided_since_s.pop(record.partition, None)
                 positions |= fetched.next_offsets
@@ -391,25 +395,31 @@ class KafkaConnection(LogConnection):
         lagging = {partition for partition, offset in positions.items() if offset < end_offsets[partition]}
         topic = self._topic_metadata.decisions_topic
         decoder = OutputDecoder(self._schema_lookup)
-        decode = partial(decision_of, topic, decoder=decoder)
-        seal_filter = SealedRecords(topic, decoder, positions)
+        decode = partial(decode_committed, topic, decoder=decoder)
+        seal_filter = SealFilter(topic, decoder, positions)
         # A position in a deleted range is not moved forward, so that the fetch reports the missing decisions.
         read_from = {
-            partition: look_back_from(offset, first_offsets[partition]) for partition, offset in positions.items()
+            partition: get_lookback_offset(offset, first_offsets[partition]) for partition, offset in positions.items()
         }
-        async with aclosing(self._stream_fetches(read_from, lambda: seal_filter.to_pause(positions))) as fetches:
+        async with aclosing(
+            self._stream_fetches(read_from, lambda: seal_filter.select_partitions_to_pause(positions))
+        ) as fetches:
             async for fetched in fetches:
                 self._require_open()
-                sealed = await _filter_sealed_in_chunks(seal_filter, fetched) if lagging else seal_filter.of(fetched)
+                sealed = (
+                    await _filter_sealed_in_chunks(seal_filter, fetched) if lagging else seal_filter.add_batch(fetched)
+                )
                 lagging -= {
-                    partition for partition, offset in sealed.read_to.items() if offset >= end_offsets[partition]
+                    partition
+                    for partition, offset in sealed.delivered_offsets.items()
+                    if offset >= end_offsets[partition]
                 }
                 decisions = await map_items(decode, _filter_by_tool(sealed.records, tool_prefix))
                 yield _build_batch(decisions, sealed, caught_up=not lagging)
 
     async def _stream_fetches(
         self, start: dict[int, int], get_partitions_to_pause: Callable[[], set[int]]
-    ) -> AsyncGenerator[Fetched, None]:
+    ) -> AsyncGenerator[FetchedBatch, None]:
         """Yield fetches from a private consumer while catching up, then from the follower (see `kafka_feed.py`)."""
         config = reader_config(self._settings, self._bootstrap)
         positions: dict[int, int] = {}
@@ -419,7 +429,7 @@ class KafkaConnection(LogConnection):
             while True:
                 self._require_open()
                 async with _closing(
-                    CommittedReading(config, self._topic_metadata.decisions_topic, start | positions)
+                    AsyncCommittedReader(config, self._topic_metadata.decisions_topic, start | positions)
                 ) as consumer:
                     while not feed.can_resume_from(positions):
                         if feed.is_detached and self._is_following:
@@ -447,7 +457,9 @@ class KafkaConnection(LogConnection):
             position = start.get(partition, 0)
             if self._positions[partition] - position <= _SNAPSHOT_MIN_LAG:
                 continue
-            work = await self._run_in_lookup_thread(self._point_lookup.open_work, partition, position, tool_prefix)
+            work = await self._run_in_lookup_thread(
+                self._point_lookup.fetch_open_work, partition, position, tool_prefix
+            )
             if work is not None:
                 decisions += work.decisions
                 next_offsets[partition] = work.read_from
@@ -470,14 +482,14 @@ class KafkaConnection(LogConnection):
             partition: KafkaHistory(partition, self._admin, config) for partition in range(self.partition_count)
         }
         return {
-            partition: await self._run_in_lookup_thread(history.offset_at, topic, timestamp_ms)
+            partition: await self._run_in_lookup_thread(history.find_offset_by_time, topic, timestamp_ms)
             for partition, history in histories.items()
         }
 
     async def archived_to(self) -> Mapping[int, int]:
         """Fetch each partition's first offset in `decisions`, or an empty mapping if the log has no archive."""
         archive_dir = await in_thread(
-            noted_folder, self._admin, reader_config(self._settings, self._bootstrap), self._topic_metadata
+            fetch_archive_directory, self._admin, reader_config(self._settings, self._bootstrap), self._topic_metadata
         )
         if archive_dir is None:
             return {}
@@ -486,7 +498,7 @@ class KafkaConnection(LogConnection):
 
     def share(self, group: str, positions_of: OffsetLoader) -> KafkaGroupReader:
         """Read decisions as a member of the group `<prefix>view.<group>`. The caller closes it."""
-        config = sharing_reader_config(self._settings, self._bootstrap, group)
+        config = group_reader_config(self._settings, self._bootstrap, group)
         return KafkaGroupReader(
             config, self._topic_metadata.decisions_topic, positions_of, OutputDecoder(self._schema_lookup)
         )
@@ -525,9 +537,9 @@ class KafkaConnection(LogConnection):
     async def _backfill_cache(self, partition: int) -> None:
         """Cache the last few thousand decisions written before this connection opened."""
         with suppress(EpochfenceError):  # the caller's own search reports it
-            self._recent.precede(
+            self._recent.prepend(
                 await self._run_in_lookup_thread(
-                    self._point_lookup.last_before, partition, self._initial_positions[partition]
+                    self._point_lookup.fetch_tail, partition, self._initial_positions[partition]
                 )
             )
 
@@ -535,7 +547,7 @@ class KafkaConnection(LogConnection):
         """The newest checkpoint of the first partition that has one."""
         for partition in range(self.partition_count):
             if (
-                checkpoint := await self._run_in_lookup_thread(self._point_lookup.newest_checkpoint, partition)
+                checkpoint := await self._run_in_lookup_thread(self._point_lookup.fetch_newest_checkpoint, partition)
             ) is not None:
                 return checkpoint
         return None
@@ -546,18 +558,18 @@ class KafkaConnection(LogConnection):
         return await super().tool_call(partition, offset)
 
     async def _fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
-        return await self._run_in_lookup_thread(self._point_lookup.tool_call, partition, offset)
+        return await self._run_in_lookup_thread(self._point_lookup.fetch_tool_call, partition, offset)
 
     async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
-        return await self._run_in_lookup_thread(self._point_lookup.decision, partition, seq)
+        return await self._run_in_lookup_thread(self._point_lookup.fetch_decision, partition, seq)
 
     async def _fetch_decisions_before(
         self, anchor: CommittedDecision, should_stop: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        return await self._run_in_lookup_thread(self._point_lookup.before, anchor, should_stop)
+        return await self._run_in_lookup_thread(self._point_lookup.fetch_earlier_decisions, anchor, should_stop)
 
     async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
-        return await self._run_in_lookup_thread(self._point_lookup.near, anchor, lookback)
+        return await self._run_in_lookup_thread(self._point_lookup.fetch_nearby_decisions, anchor, lookback)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """Read the calls that match the predicate `wanted` from the epoch table."""
@@ -568,16 +580,16 @@ class KafkaConnection(LogConnection):
         return [record for partition in partitions for record in partition.calls()]
 
 
-async def _filter_sealed_in_chunks(seal_filter: SealedRecords, fetched: Fetched) -> Sealed:
+async def _filter_sealed_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
     """Pass a large fetch through the seal filter in chunks, so that the event loop stays responsive."""
-    parts = await map_chunks(lambda chunk: seal_filter.of(Fetched(chunk, {}, set())), fetched.records)
-    final_part = seal_filter.of(fetched._replace(records=[]))
+    parts = await map_chunks(lambda chunk: seal_filter.add_batch(FetchedBatch(chunk, {}, set())), fetched.records)
+    final_part = seal_filter.add_batch(fetched._replace(records=[]))
     records: list[CommittedRecord] = []
     next_offsets: dict[int, int] = {}
     for part in (*parts, final_part):
         records += part.records
-        next_offsets |= part.next_offsets
-    return Sealed(records, next_offsets, final_part.read_to)
+        next_offsets |= part.resume_offsets
+    return SealedBatch(records, next_offsets, final_part.delivered_offsets)
 
 
 def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
@@ -601,16 +613,16 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
     ]
 
 
-def _build_batch(decisions: list[CommittedDecision], sealed: Sealed, *, caught_up: bool) -> Batch:
-    if sealed.read_to.items() <= sealed.next_offsets.items():
-        return Batch(decisions, sealed.next_offsets, caught_up)
-    batch = BatchWithVoidTail(decisions, sealed.next_offsets, caught_up)
-    batch.scanned_to = sealed.read_to
+def _build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
+    if sealed.delivered_offsets.items() <= sealed.resume_offsets.items():
+        return Batch(decisions, sealed.resume_offsets, caught_up)
+    batch = BatchWithVoidTail(decisions, sealed.resume_offsets, caught_up)
+    batch.scanned_to = sealed.delivered_offsets
     return batch
 
 
 @asynccontextmanager
-async def _closing(consumer: CommittedReading) -> AsyncIterator[CommittedReading]:
+async def _closing(consumer: AsyncCommittedReader) -> AsyncIterator[AsyncCommittedReader]:
     try:
         yield consumer
     finally:

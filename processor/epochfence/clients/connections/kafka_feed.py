@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Mapping
 
-from epochfence.log.kafka.reader import Fetched
+from epochfence.log.kafka.reader import FetchedBatch
 
 _MAX_BYTES = 32 << 20
 _OVERHEAD_BYTES = 300
@@ -24,7 +24,7 @@ class FollowerFeed:
     def __init__(self) -> None:
         self.is_detached = True
         self._start_offsets: dict[int, int] = {}
-        self._fetches: deque[tuple[Fetched, int]] = deque()
+        self._fetches: deque[tuple[FetchedBatch, int]] = deque()
         self._size_bytes = 0
         self._changed = asyncio.Event()
 
@@ -39,7 +39,7 @@ class FollowerFeed:
             positions.get(partition, -1) >= offset for partition, offset in self._start_offsets.items()
         )
 
-    def offer(self, fetched: Fetched) -> None:
+    def offer(self, fetched: FetchedBatch) -> None:
         """Buffer a fetch, or detach if the buffer is full. An empty fetch only wakes the reader."""
         if self._size_bytes > _MAX_BYTES:
             self.detach()
@@ -56,17 +56,17 @@ class FollowerFeed:
         self._size_bytes = 0
         self._changed.set()
 
-    async def get(self, positions: Mapping[int, int]) -> Fetched:
+    async def get(self, positions: Mapping[int, int]) -> FetchedBatch:
         """Wait for the next fetch, and return its records from `positions` on. It may be empty."""
         if not self._fetches and not self.is_detached:
             self._changed.clear()
             await self._changed.wait()
         if not self._fetches:
-            return Fetched([], {}, set())
+            return FetchedBatch([], {}, set())
         fetched, size = self._fetches.popleft()
         self._size_bytes -= size
         records = [record for record in fetched.records if record.offset >= positions[record.partition]]
         next_offsets = {
             partition: offset for partition, offset in fetched.next_offsets.items() if offset >= positions[partition]
         }
-        return Fetched(records, next_offsets, fetched.at_end & next_offsets.keys())
+        return FetchedBatch(records, next_offsets, fetched.at_end & next_offsets.keys())

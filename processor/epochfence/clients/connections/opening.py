@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from epochfence.log.file.paths import is_file, path_of
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import in_thread
 
@@ -52,17 +52,17 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
     """
     resolved_settings, address = await in_thread(_resolve_settings, settings)
     # This import does not block the event loop: `_resolve_settings` has already loaded the module in a thread.
-    from epochfence.log.choice import options_of
+    from epochfence.log.choice import format_log_options
 
-    if is_file(address):
+    if is_file_address(address):
         from epochfence.clients.connections.file import FileConnection
 
-        async with FileConnection(resolved_settings, path_of(address)) as connection:
-            connection.log_options = options_of(resolved_settings, address)
+        async with FileConnection(resolved_settings, resolve_log_path(address)) as connection:
+            connection.log_options = format_log_options(resolved_settings, address)
             yield connection
     else:
         async with await in_thread(_connect_to_kafka, resolved_settings, address) as kafka_connection:
-            kafka_connection.log_options = options_of(resolved_settings, address)
+            kafka_connection.log_options = format_log_options(resolved_settings, address)
             yield kafka_connection
 
 
@@ -73,7 +73,7 @@ def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Se
 
     if not isinstance(settings_or_address, str):
         settings = settings_or_address or load_settings()
-    elif is_file(settings_or_address):
+    elif is_file_address(settings_or_address):
         settings = load_settings(log=settings_or_address)
     else:
         settings = load_settings(bootstrap_servers=settings_or_address)
@@ -83,6 +83,6 @@ def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Se
 def _connect_to_kafka(settings: "Settings", address: str) -> "KafkaConnection":
     """Connect to a cluster, and retry while its brokers elect a leader. This blocks."""
     from epochfence.clients.connections.kafka import KafkaConnection
-    from epochfence.log.kafka.elections import despite_an_election
+    from epochfence.log.kafka.elections import retry_during_election
 
-    return despite_an_election(lambda: KafkaConnection(settings, address), settings, address)
+    return retry_during_election(lambda: KafkaConnection(settings, address), settings, address)

@@ -34,14 +34,14 @@ from epochfence.clients.journal.statements import (
 )
 from epochfence.compat.clients.journal_permissions import revoke_read_access
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.log.file.sqlite_fork_lock import sqlite_use
+from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.log.file.sqlite_side_files import (
     Inode,
     SideFiles,
     abandon,
-    abandoned,
-    has_unsaved_user,
-    inode_of,
+    abandoned_databases,
+    get_inode,
+    is_deleted_wal_in_use,
 )
 from epochfence.logger import Log
 from epochfence.system.locks import folder_locked
@@ -199,16 +199,16 @@ class _JournalConnection:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Acquire exclusive use of the connection, and hold off forks."""
-        with self._queue_lock, sqlite_use, self._in_use_lock:
+        with self._queue_lock, sqlite_fork_guard, self._in_use_lock:
             yield
 
     def is_same_file(self) -> bool:
         """Return whether the path still refers to the opened inode. True if not opened yet."""
-        return self._inode in (None, inode_of(self._path))
+        return self._inode in (None, get_inode(self._path))
 
     def is_intact(self) -> bool:
         """Whether the connection is open and none of its files was deleted."""
-        return self._is_connected and self._side_files.deleted() is None
+        return self._is_connected and self._side_files.find_deleted() is None
 
     def connect_if_needed(self) -> None:
         """Open the file if necessary. If a side file was deleted, recover its commits and reconnect."""
@@ -248,14 +248,14 @@ class _JournalConnection:
     def abandon_if_inherited(self) -> None:
         """In a forked child, mark the file as unusable if the parent could not close it before the fork."""
         if self._is_connected or self._in_use_lock.locked():
-            abandon(self, self._inode or inode_of(self._path))
+            abandon(self, self._inode or get_inode(self._path))
 
     def _require_usable_file(self) -> None:
         """Raise JournalError if the file was deleted, replaced, or marked as unusable in this process."""
         if not self.is_same_file():
             change = "replaced" if Path(self._path).exists() else "deleted or moved"
             raise JournalError(f"the journal {self._path} was {change} while it was in use: put it back")
-        if inode_of(self._path) in abandoned:
+        if get_inode(self._path) in abandoned_databases:
             raise JournalError(
                 f"a file beside the journal {self._path} was deleted and another process has a new one, or this "
                 "process was forked during a transaction: start this program again"
@@ -270,7 +270,7 @@ class _JournalConnection:
         deadline = time.monotonic() + BUSY_TIMEOUT_S
         if self._path == ":memory:" or not path.exists() or _is_on_network_fs(path):
             return
-        while has_unsaved_user(path, "-shm"):
+        while is_deleted_wal_in_use(path, "-shm"):
             if time.monotonic() > deadline:
                 raise sqlite3.OperationalError(
                     "its -wal or -shm file is missing, and another process still uses the journal. That process saves "
@@ -280,9 +280,9 @@ class _JournalConnection:
 
     def _recover_deleted_wal(self) -> None:
         """If a side file was deleted, copy its commits into the main file."""
-        if (deleted := self._side_files.deleted()) is not None:
+        if (deleted := self._side_files.find_deleted()) is not None:
             log.warning("a file of the journal was deleted while it was in use", path=deleted)
-            self._side_files.save()
+            self._side_files.checkpoint_wal()
 
     def _connect(self) -> None:
         """Open or create the file, and record the inodes so that a deletion can be detected."""
@@ -297,7 +297,7 @@ class _JournalConnection:
             self._configure()
             cleanup_on_error.pop_all()
         self._side_files: SideFiles = SideFiles(self._connection, self._path, "")
-        self._inode = inode_of(self._path)
+        self._inode = get_inode(self._path)
         self._is_connected = True
         self._finalizer = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
@@ -398,14 +398,14 @@ class _ConnectionRegistry:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._connection_by_path: weakref.WeakValueDictionary[str, _JournalConnection] = weakref.WeakValueDictionary()
-        sqlite_use.before_fork.append(self._before_fork)
+        sqlite_fork_guard.before_fork.append(self._before_fork)
         os.register_at_fork(after_in_child=self._after_fork_in_child)
 
     def get_or_create(self, path: str) -> _JournalConnection:
         """Return the shared connection for `path`. In-memory journals never share one."""
         if path == ":memory:":
             return _JournalConnection(path)
-        with sqlite_use, self._lock:
+        with sqlite_fork_guard, self._lock:
             connection = self._connection_by_path.get(path)
             if connection is None or not connection.is_same_file():
                 connection = self._connection_by_path[path] = _JournalConnection(path)

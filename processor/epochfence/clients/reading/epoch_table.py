@@ -128,10 +128,10 @@ def read_table(
     ClusterError if the cluster does not respond, and LogError if a record is unreadable.
     """
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
-        decoder = OutputDecoder(log.lookup)
+        decoder = OutputDecoder(log.schema_lookup)
         for partition_id in range(log.partition_count):
             partition = TablePartition(partition_id, log.topic, decoder)
-            for record in log.read(log.all_of([partition_id])):
+            for record in log.read(log.fetch_full_spans([partition_id])):
                 partition.apply(record, predicate)
             yield partition
 
@@ -143,8 +143,8 @@ def read_call(
     key = key_of(call_id)
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
         partition_id = partition_of(key, log.partition_count)
-        partition = TablePartition(partition_id, log.topic, OutputDecoder(log.lookup))
-        for record in log.read(log.all_of([partition_id])):
+        partition = TablePartition(partition_id, log.topic, OutputDecoder(log.schema_lookup))
+        for record in log.read(log.fetch_full_spans([partition_id])):
             if record.key == key and key != CHECKPOINT_KEY:
                 partition.apply(record, None)
         return next((LocatedCall(partition_id, record) for record in partition.calls()), None)

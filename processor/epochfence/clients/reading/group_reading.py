@@ -13,14 +13,14 @@ from contextlib import suppress
 from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 
 from epochfence.clients.connections.interface import Batch
-from epochfence.log.committed_decision import decision_of
-from epochfence.log.interface import look_back_from
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
-from epochfence.log.kafka.async_reader import CommittedReading
-from epochfence.log.kafka.errors import PASSING
-from epochfence.log.kafka.reader import Fetched
-from epochfence.log.kafka.reconnect import LastingConsumer
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.committed_decision import decode_committed
+from epochfence.log.interface import get_lookback_offset
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
+from epochfence.log.kafka.async_reader import AsyncCommittedReader
+from epochfence.log.kafka.errors import TRANSIENT_CODES
+from epochfence.log.kafka.reader import FetchedBatch
+from epochfence.log.kafka.reconnect import ReconnectingConsumer
+from epochfence.log.sealed_records import SealFilter
 from epochfence.wire.codec import OutputDecoder
 
 _RETRY_DELAY_S = 0.2
@@ -30,7 +30,7 @@ OffsetLoader = Callable[[Sequence[int]], Mapping[int, int]]
 """Returns start offsets for partitions. Omitted ones start at the beginning. Called in the consumer's thread."""
 
 
-class KafkaGroupReader(CommittedReading):
+class KafkaGroupReader(AsyncCommittedReader):
     """A group member. `next` must not be called concurrently, and re-raises errors from `load_offsets`."""
 
     def __init__(
@@ -39,7 +39,7 @@ class KafkaGroupReader(CommittedReading):
         super().__init__(config, topic, {}, str(config["group.id"]))
         self._decoder = decoder
         self._load_offsets = load_offsets
-        self._seal_filter = SealedRecords(topic, decoder)
+        self._seal_filter = SealFilter(topic, decoder)
         self._assign_error: BaseException | None = None
         # An eager rebalance revokes all partitions, so every assignment reloads all offsets from the caller.
         self._consumer.subscribe([topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
@@ -50,24 +50,24 @@ class KafkaGroupReader(CommittedReading):
         Raises ClusterError if the cluster rejects the read, and LogError if decisions are missing or unreadable.
         """
         fetched = await self.fetch()
-        decisions = [decision_of(self._topic, record, self._decoder) for record in fetched.records]
+        decisions = [decode_committed(self._topic, record, self._decoder) for record in fetched.records]
         return Batch(decisions, fetched.next_offsets, caught_up=False)
 
     async def seek_to_stored_offsets(self) -> None:
         """Reload the offsets of the assigned partitions and resume from them."""
         # Discard what was prefetched from the old offsets.
-        self._ahead = None
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._reassign)
+        self._prefetch = None
+        await asyncio.get_running_loop().run_in_executor(self._executor, self._reassign)
 
     def _reassign(self) -> None:
         self._on_assign(self._consumer, self._consumer.assignment())
 
-    def _on_assign(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
+    def _on_assign(self, consumer: ReconnectingConsumer, partitions: list[TopicPartition]) -> None:
         """Start these partitions at the caller's offsets. Any error is raised by the next fetch."""
         try:
             partition_ids = sorted(partition.partition for partition in partitions)
             offsets = self._load_offsets(partition_ids)
-            self._seal_filter = SealedRecords(self._topic, self._decoder, offsets)
+            self._seal_filter = SealFilter(self._topic, self._decoder, offsets)
             self._paused = set()
             consumer.assign(
                 [
@@ -80,35 +80,39 @@ class KafkaGroupReader(CommittedReading):
             with suppress(KafkaException):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
-    def _find_start_position(self, consumer: LastingConsumer, partition_id: int, offset: int) -> TopicPartition:
+    def _find_start_position(self, consumer: ReconnectingConsumer, partition_id: int, offset: int) -> TopicPartition:
         """Return a position early enough to include the checkpoint before `offset`."""
         if offset <= 0:
             return TopicPartition(self._topic, partition_id, OFFSET_BEGINNING)
         first_offset = self._fetch_first_offset(consumer, partition_id)
         # A deleted offset is still requested, so that the caller gets an error instead of a silent gap.
-        return TopicPartition(self._topic, partition_id, look_back_from(offset, first_offset))
+        return TopicPartition(self._topic, partition_id, get_lookback_offset(offset, first_offset))
 
-    def _fetch_first_offset(self, consumer: LastingConsumer, partition_id: int) -> int:
+    def _fetch_first_offset(self, consumer: ReconnectingConsumer, partition_id: int) -> int:
         """Fetch the partition's low watermark, retrying during leader elections."""
-        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         while True:
             timeout_s = max(_MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
             try:
                 return consumer.get_watermark_offsets(TopicPartition(self._topic, partition_id), timeout_s)[0]
             except KafkaException as error:
-                if error.args[0].code() not in PASSING or time.monotonic() > deadline:
+                if error.args[0].code() not in TRANSIENT_CODES or time.monotonic() > deadline:
                     raise
                 time.sleep(_RETRY_DELAY_S)
 
-    def _on_revoke(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
+    def _on_revoke(self, consumer: ReconnectingConsumer, _partitions: list[TopicPartition]) -> None:
         consumer.unassign()
 
-    def _fetch(self) -> Fetched:
+    def _fetch(self) -> FetchedBatch:
         """Fetch the next sealed records, or raise the error from a failed assignment."""
         fetched = super()._fetch()
         if self._assign_error is not None:
             raise self._assign_error
         # Filter here instead of in `next`: by then, a prefetch may have changed the assignment.
-        sealed = self._seal_filter.of(fetched)
-        self.pause(self._seal_filter.to_pause(partition.partition for partition in self._consumer.assignment()))
-        return Fetched(sealed.records, sealed.next_offsets, fetched.at_end)
+        sealed = self._seal_filter.add_batch(fetched)
+        self.pause(
+            self._seal_filter.select_partitions_to_pause(
+                partition.partition for partition in self._consumer.assignment()
+            )
+        )
+        return FetchedBatch(sealed.records, sealed.resume_offsets, fetched.at_end)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 
 from epochfence.errors import LogError, UsageError
-from epochfence.log.committed_decision import CommittedDecision, decision_of
+from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.committed_topic import CommittedTopic, open_topic
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.topics import DECISIONS
@@ -34,7 +34,9 @@ class ReaderPosition:
     def resume(self, log: CommittedTopic, spans: dict[int, Span]) -> None:
         """Adjust the offset ranges in `spans` to resume here. Partitions without an offset keep their start."""
         for partition_id, offset in self.offsets.items():
-            if partition_id >= log.present_count or (partition_id in spans and offset > spans[partition_id].end):
+            if partition_id >= log.actual_partition_count or (
+                partition_id in spans and offset > spans[partition_id].end
+            ):
                 raise UsageError(f"{log.topic} has no position {partition_id}:{offset}: it belongs to another log")
         for partition_id, (first, end) in spans.items():
             offset = self.offsets.setdefault(partition_id, first)
@@ -84,26 +86,26 @@ def list_decisions(
     key = None if call_id is None else key_of(call_id)
     with open_topic(settings, bootstrap, DECISIONS, stop=stop, notify=notify) as log:
         partition_ids = _select_partitions(log, key, partition)
-        spans = log.from_now(partition_ids) if from_now else log.all_of(partition_ids)
+        spans = log.fetch_tail_spans(partition_ids) if from_now else log.fetch_full_spans(partition_ids)
         for partition_id, (first, end) in spans.items():
             spans[partition_id] = Span(min(max(first, (start or {}).get(partition_id, 0)), end), end)
         position = position or ReaderPosition()
         position.resume(log, spans)
-        decoder = OutputDecoder(log.lookup)
+        decoder = OutputDecoder(log.schema_lookup)
         for record in log.read(spans, follow=follow):
             if position.move_past(record) and (key is None or record.key == key):
-                committed = decision_of(log.topic, record, decoder)
+                committed = decode_committed(log.topic, record, decoder)
                 if ledgers or not is_about_ledger(committed.decision):
                     yield committed
 
 
 def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
     """Return the partitions to read. Raises UsageError if `partition` does not exist or conflicts with `key`."""
-    if partition is not None and partition >= log.present_count:
-        raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.present_count - 1}")
+    if partition is not None and partition >= log.actual_partition_count:
+        raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.actual_partition_count - 1}")
     if key is None:
         if partition is None:
-            return list(range(log.present_count))
+            return list(range(log.actual_partition_count))
         return [partition]
     call_partition = partition_of(key, log.partition_count)
     if partition not in (None, call_partition):

@@ -5,13 +5,13 @@ Format 2 adds packs (compressed batches of records) and the `loan` column, a bac
 
 import sqlite3
 
-from epochfence.log.file.records import PACKED_TOPICS, Records
+from epochfence.log.file.records import PACKED_TOPICS, RecordStore
 
 
-def migrate_format_1(db: sqlite3.Connection, records: Records, partition_count: int) -> None:
+def migrate_format_1(db: sqlite3.Connection, records: RecordStore, partition_count: int) -> None:
     """Add the tables and columns of format 2, in the open transaction."""
     for partition in range(partition_count):
-        records.create_packs(partition)
+        records.create_pack_tables(partition)
         db.execute(f'ALTER TABLE "epoch-table-{partition}" ADD COLUMN loan BLOB')
         # A 0.2.0 reader may still have the file open. Renaming a column makes it fail instead of silently missing the
         # packed records.

@@ -14,7 +14,7 @@ from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import LogError
 from epochfence.log import open_work
 from epochfence.log.archive_marks import needs_only_newest_entry
-from epochfence.log.file.archived import FOLDER_NOTE, OrderResult, checkpoint_note
+from epochfence.log.file.archived import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, ledger_of
@@ -26,25 +26,27 @@ _SWEEP_BATCH_SIZE = 2_000
 _LEDGER_KEY_PREFIX = PREFIX.encode()
 
 
-def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> list[open_work.Need]:
+def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> list[open_work.RetentionNeed]:
     """Return the dependencies of open calls on records older than `cutoff_ms`, oldest first."""
-    partition_count = log.facts.partition_count
+    partition_count = log.topic_metadata.partition_count
     open_calls = []
     retention_ms = 0
     for partition in range(partition_count):
-        for key, value, _ in log.in_table(partition, "closed_at_ms IS NULL"):
+        for key, value, _ in log.query_table(partition, "closed_at_ms IS NULL"):
             if key == CHECKPOINT_KEY:
                 retention_ms = max(retention_ms, decoder.checkpoint(value).retention_ms)
             else:
                 open_calls.append(decoder.record(value))
     table = {}
     for call in open_calls:
-        for table_key in open_work.keys_to_look_up(call):
+        for table_key in open_work.get_dependency_keys(call):
             partition = partition_of(table_key.removeprefix(key_in_table("")).encode(), partition_count)
-            for _, value, _ in log.in_table(partition, '"key" = ?', table_key.encode()):
+            for _, value, _ in log.query_table(partition, '"key" = ?', table_key.encode()):
                 table[table_key] = decoder.record(value)
     return [
-        dependency for dependency in open_work.needs(open_calls, table, retention_ms) if dependency.since_ms < cutoff_ms
+        dependency
+        for dependency in open_work.find_retention_needs(open_calls, table, retention_ms)
+        if dependency.since_ms < cutoff_ms
     ]
 
 
@@ -58,8 +60,8 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
     """
     limits_ms, condition = [cutoff_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
     limits_ms += [dependency.since_ms for dependency in find_open_call_dependencies(log, decoder, cutoff_ms)]
-    for partition in range(log.facts.partition_count):
-        for key, value, closed_at_ms in log.in_table(partition, condition, cutoff_ms):
+    for partition in range(log.topic_metadata.partition_count):
+        for key, value, closed_at_ms in log.query_table(partition, condition, cutoff_ms):
             # A recent `time_ms` is not conclusive, because a state query also rewrites the call's row.
             record = decoder.record(value)
             if has_lingering_effect(record) or is_ledger_row(key) or record.live_since_ms >= cutoff_ms:
@@ -69,42 +71,51 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
 
 def find_batch_cutoff_ms(log: LogFile, before_ms: int) -> int:
     """Return a cutoff, at most `before_ms`, that expires few enough calls for one transaction."""
-    limits_ms = (log.closed_at_ms(partition, _EXPIRE_BATCH_SIZE) for partition in range(log.facts.partition_count))
+    limits_ms = (
+        log.read_nth_close_time(partition, _EXPIRE_BATCH_SIZE)
+        for partition in range(log.topic_metadata.partition_count)
+    )
     return min([before_ms, *(time_ms + 1 for time_ms in limits_ms if time_ms is not None)])
 
 
 def truncate_partition(
     log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str
-) -> OrderResult:
+) -> ArchiveCommandResult:
     """Delete a partition's records before offset `to` of `decisions`. They must be archived in `folder`.
 
     `chain` is the archive's hash chain value at that offset, in hex. Raises LogError if the log's differs.
     """
     with log.transaction():
-        if to > log.begin("decisions", number):
-            last_row = next(log.rows("decisions", number, to - 1, to), None)
+        if to > log.start_offset("decisions", number):
+            last_row = next(log.read_rows("decisions", number, to - 1, to), None)
             checkpoint = None if last_row is None else decoder.glance(last_row[3]).checkpoint
-            if checkpoint is None or checkpoint.chain.decisions.hex() != chain or to >= log.end("decisions", number):
+            if (
+                checkpoint is None
+                or checkpoint.chain.decisions.hex() != chain
+                or to >= log.end_offset("decisions", number)
+            ):
                 raise LogError(f"{folder} does not have the decisions of partition {number}. Nothing was deleted")
             ends = [*(position.next_offset for position in checkpoint.inputs), to]
-            log.drop(number, dict(zip(PACKED_TOPICS, ends, strict=True)), _make_retention_filter(log, decoder, number))
-            log.note(checkpoint_note(number), encode_checkpoint(checkpoint).hex())
-        log.note(FOLDER_NOTE, folder)
-    return OrderResult(False)
+            log.drop_before(
+                number, dict(zip(PACKED_TOPICS, ends, strict=True)), _make_retention_filter(log, decoder, number)
+            )
+            log.set_metadata(archived_checkpoint_key(number), encode_checkpoint(checkpoint).hex())
+        log.set_metadata(ARCHIVE_DIRECTORY_KEY, folder)
+    return ArchiveCommandResult(False)
 
 
-def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> OrderResult:
+def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> ArchiveCommandResult:
     """Delete one batch of unneeded retained records from offset `start`. The result is the offset to resume at."""
     with log.transaction():
         is_needed, count, unneeded_offsets = _make_retention_filter(log, decoder, number), 0, []
-        for row in log.rows(topic, number, start, log.begin(topic, number)):
+        for row in log.read_rows(topic, number, start, log.start_offset(topic, number)):
             count, start = count + 1, row[0] + 1
             if not is_needed(topic, row):
                 unneeded_offsets.append(row[0])
             if count == _SWEEP_BATCH_SIZE:
                 break
-        log.delete_kept(topic, number, unneeded_offsets)
-    return OrderResult(count == _SWEEP_BATCH_SIZE, start)
+        log.delete_retained(topic, number, unneeded_offsets)
+    return ArchiveCommandResult(count == _SWEEP_BATCH_SIZE, start)
 
 
 def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int) -> Callable[[str, Row], bool]:
@@ -116,7 +127,7 @@ def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int)
             return True
         if topic != "decisions" or not key.startswith(_LEDGER_KEY_PREFIX):
             return False
-        ledger_rows = log.in_table(partition, '"key" = ?', key_in_table("").encode() + key)
+        ledger_rows = log.query_table(partition, '"key" = ?', key_in_table("").encode() + key)
         response = ledger_answer(decoder.decision(row[3])) if ledger_rows else None
         if response is None or response.body is None:
             return False

@@ -66,7 +66,7 @@ def run_in_background(path: str, lock_fd: int, options: str) -> None:
         run_file_processor(
             log_path,
             processor_lock,
-            ProcessorOptions.of_text(options),
+            ProcessorOptions.from_json(options),
             lambda _: report_startup(READY),
             should_stop,
             IDLE_TIMEOUT_S,

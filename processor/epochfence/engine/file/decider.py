@@ -14,13 +14,13 @@ from epochfence.engine.file import archiving
 from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.log.archive_marks import TIMEOUTS, question
+from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_archive_query
 from epochfence.log.file import archived
-from epochfence.log.file.archived import OrderResult
-from epochfence.log.file.database import FORMAT, DiskError, LogFile, errors_named
-from epochfence.log.file.file_system_checks import identity_of
+from epochfence.log.file.archived import ArchiveCommandResult
+from epochfence.log.file.database import FORMAT, DiskError, LogFile, translate_file_errors
+from epochfence.log.file.file_system_checks import read_file_identity
 from epochfence.log.file.history import FileSchemaLookup
-from epochfence.log.file.messages import DecisionRecord, EventToAppend, Taken
+from epochfence.log.file.messages import AppendAck, DecisionRecord, EventToAppend
 from epochfence.logger import Log
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.ledgers import FIRST_RULES
@@ -37,7 +37,7 @@ _IDENTITY_KEY, _CLOCK_KEY = "identity", "clock"
 class BatchResult(NamedTuple):
     """One acknowledgement per event, in order, and the decisions."""
 
-    acks: list[Taken]
+    acks: list[AppendAck]
     decisions: list[DecisionRecord]
 
 
@@ -53,7 +53,7 @@ class Decider:
         # An old rules_version is configured to support old clients, which can read only format 1.
         file_format = FORMAT if parameters.rules_version >= FIRST_RULES else 1
         self._log = LogFile(path, writable=True, prefix=prefix, format=file_format)
-        self.topic_metadata, self.prefix = self._log.facts, self._log.prefix
+        self.topic_metadata, self.prefix = self._log.topic_metadata, self._log.prefix
         stat = path.stat()
         self._file_id = stat.st_dev, stat.st_ino
         try:
@@ -66,9 +66,9 @@ class Decider:
                 lookup = FileSchemaLookup(path)
                 partition_ids = range(self.topic_metadata.partition_count)
                 self._partitions = [FilePartition(n, self._log, parameters, lookup, grace_ms) for n in partition_ids]
-                self._clock = SteadyClock(self._log.noted(_CLOCK_KEY))
+                self._clock = SteadyClock(self._log.get_metadata(_CLOCK_KEY))
                 self._clock.now_ms(wall_clock_ms(), since_boot_ms())
-                self._log.note(_CLOCK_KEY, self._clock.to_json())
+                self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
                 self._saved_jump = self._clock.pending_jump
             self._run_transaction(self._partitions, self._catch_up)
         except BaseException:
@@ -81,8 +81,8 @@ class Decider:
 
     def _record_identity(self) -> None:
         """Store the file's identity, and warn if it changed. Only an operator knows if the original is still in use."""
-        identity = identity_of(self._path)
-        previous = self._log.note(_IDENTITY_KEY, identity)
+        identity = read_file_identity(self._path)
+        previous = self._log.set_metadata(_IDENTITY_KEY, identity)
         if previous not in (None, identity):
             log.warning(
                 "this log was copied or moved here. Use only one copy, because both would give the same idempotency "
@@ -114,7 +114,7 @@ class Decider:
         """Decide these events in one transaction. If it raises, nothing was written."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
-        acks: list[Taken] = []
+        acks: list[AppendAck] = []
         partition_count = self.topic_metadata.partition_count
         touched = {
             item_id: self._partitions[item_id]
@@ -124,7 +124,9 @@ class Decider:
         def append_events(now_ms: int) -> None:
             for item_id, input_index, key, value in events:
                 partition = partition_of(key, partition_count)
-                acks.append(Taken(item_id, partition, touched[partition].append_event(input_index, key, value, now_ms)))
+                acks.append(
+                    AppendAck(item_id, partition, touched[partition].append_event(input_index, key, value, now_ms))
+                )
 
         return BatchResult(acks, self._run_transaction(list(touched.values()), append_events))
 
@@ -140,7 +142,7 @@ class Decider:
                 for partition in partitions:
                     decisions += partition.flush(steady_ms)
                 if jump != self._saved_jump:
-                    self._log.note(_CLOCK_KEY, self._clock.to_json())
+                    self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
         except BaseException:
             for partition in partitions:
                 partition.abort()
@@ -152,26 +154,28 @@ class Decider:
 
     # ---- archiving --------------------------------------------------------------------------------------------------
 
-    def run_archive_command(self, command: bytes, value: bytes) -> tuple[OrderResult, list[DecisionRecord]]:
+    def run_archive_command(self, command: bytes, value: bytes) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Run a command from log/file/archived.py with the JSON arguments in `value`. Also return its decisions."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         arguments = json.loads(value)
-        if command == archived.FORGET:
+        if command == archived.EXPIRE:
             return self._expire_calls(**arguments)
         if command == archived.DROP:
             return archiving.truncate_partition(self._log, self._output_decoder, **arguments), []
         if command == archived.SWEEP:
             return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
         if command == archived.SHRINK:
-            return OrderResult(self._log.shrink()), []
-        if command in (archived.WRITE_ANEW, archived.EMPTY_WAL):
-            return OrderResult(
-                not (self._log.write_anew() if command == archived.WRITE_ANEW else self._log.empty_wal())
+            return ArchiveCommandResult(self._log.shrink()), []
+        if command in (archived.VACUUM, archived.TRUNCATE_WAL):
+            return ArchiveCommandResult(
+                not (self._log.vacuum() if command == archived.VACUUM else self._log.truncate_wal())
             ), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
-    def _expire_calls(self, older_than_ms: int, trust_clock: bool = False) -> tuple[OrderResult, list[DecisionRecord]]:
+    def _expire_calls(
+        self, older_than_ms: int, trust_clock: bool = False
+    ) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Expire a batch of old calls. The result is the time before which records may be archived.
 
         A replay must expire the same calls, so the expiry is recorded in the log as two no-op queries per partition:
@@ -192,7 +196,7 @@ class Decider:
         decisions: list[DecisionRecord] = []
         try:
             with self._log.transaction():
-                self._log.note(_CLOCK_KEY, self._clock.to_json())
+                self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
                 self._saved_jump = self._clock.pending_jump
                 for partition in self._partitions:
                     shortened = configured._replace(
@@ -205,11 +209,11 @@ class Decider:
                         partition.on_commit()
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
-        return OrderResult(batch_cutoff_ms < cutoff_ms, batch_cutoff_ms), decisions
+        return ArchiveCommandResult(batch_cutoff_ms < cutoff_ms, batch_cutoff_ms), decisions
 
     def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
-        event = question(partition_id, self.topic_metadata.partition_count, now_ms)
-        return TIMEOUTS, event.call_id.encode(), encode_event(event)
+        event = build_archive_query(partition_id, self.topic_metadata.partition_count, now_ms)
+        return TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event)
 
     # ---- the watchdog -----------------------------------------------------------------------------------------------
 
@@ -233,7 +237,7 @@ class Decider:
         ]
 
     def close(self) -> None:
-        with errors_named(self._path):
+        with translate_file_errors(self._path):
             self._log.close()
 
 
@@ -253,7 +257,7 @@ def since_boot_ms() -> int:
 def to_steady_ms(log: LogFile, wall_ms: int) -> int:
     """Convert a recent wall clock time to the log's SteadyClock."""
     now_ms = wall_clock_ms()
-    return wall_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK_KEY)).now_ms(now_ms, since_boot_ms()))
+    return wall_ms - max(0, now_ms - SteadyClock(log.get_metadata(_CLOCK_KEY)).now_ms(now_ms, since_boot_ms()))
 
 
 class _ClockJump(NamedTuple):

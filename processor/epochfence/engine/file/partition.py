@@ -38,7 +38,7 @@ class FilePartition:
         self.partition_id = partition_id
         self._log = log
         self._now_ms = 0
-        self._rejections = RejectionLog(log.facts.partition_count)
+        self._rejections = RejectionLog(log.topic_metadata.partition_count)
         self._listener: Callable[[int, CommitResult], None] | None = None
         self._event_rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
@@ -51,11 +51,11 @@ class FilePartition:
         group_offsets = (0,) * len(INPUT_TOPICS)
         history = FileHistory(partition_id, log)
         recovered = Recovery(
-            partition_id, history, log.facts, parameters, decoders, output_decoder, group_offsets, store=table
+            partition_id, history, log.topic_metadata, parameters, decoders, output_decoder, group_offsets, store=table
         ).run()
         # `recovered.rewrite` can be ignored: the table is also the store, which recovery has already updated.
-        self._task = PartitionTask(partition_id, log.facts, parameters, decoders, recovered.state)
-        self._decisions_end = log.end("decisions", partition_id)
+        self._task = PartitionTask(partition_id, log.topic_metadata, parameters, decoders, recovered.state)
+        self._decisions_end = log.end_offset("decisions", partition_id)
         self._watchdog = (
             None if grace_ms is None else Watchdog(grace_ms, self._task.unfinished_records, time.monotonic())
         )
@@ -64,7 +64,7 @@ class FilePartition:
         """Decide any stored events without a decision. Only another program can have written such events."""
         for input_index, topic in enumerate(INPUT_TOPICS):
             start = self._task.merge.get_position(input_index)
-            for offset, timestamp_ms, key, value in self._log.rows(topic, self.partition_id, start, 1 << 62):
+            for offset, timestamp_ms, key, value in self._log.read_rows(topic, self.partition_id, start, 1 << 62):
                 self._task.merge.offer(input_index, timestamp_ms, offset, key, value)
         self._decide(now_ms)
 
@@ -143,12 +143,12 @@ class FilePartition:
         for rows in self._event_rows:
             rows.clear()
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         """Buffer a decision until `flush`."""
         offset = self._decisions_end + len(self._decisions)
         self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Ignore a row of `epoch-table`, because FileTable writes the same rows with more columns."""
 
     @property

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
 from epochfence.engine.hot_path import get_hot_path_mode
-from epochfence.log.file.file_system_checks import refuse_unfit
+from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.logger import Log
@@ -72,7 +72,7 @@ def run_in_foreground(
 
     `announce` receives the `ready …` line that scripts wait for. Raises the errors of `run_file_processor`.
     """
-    refuse_unfit(path)
+    validate_log_path(path)
     lock = wait_for_lock(path, should_stop)
     if lock is None:
         return
@@ -81,14 +81,14 @@ def run_in_foreground(
         log.info("ready", path=str(path), process=os.getpid(), hot_path=get_hot_path_mode())
         announce(f"ready slot={settings.slot}-0 partitions={','.join(map(str, partitions))}")
 
-    run_file_processor(path, lock, ProcessorOptions.of(settings), on_ready, should_stop, None)
+    run_file_processor(path, lock, ProcessorOptions.from_settings(settings), on_ready, should_stop, None)
 
 
 def wait_for_lock(path: Path, should_stop: Callable[[], bool]) -> ProcessorLock | None:
     """Acquire the log's processor lock, or return None if stopped first."""
     has_logged = False
     while not should_stop():
-        lock = ProcessorLock.take(path)
+        lock = ProcessorLock.try_acquire(path)
         if lock is not None:
             return lock
         if not has_logged:

@@ -17,10 +17,10 @@ from epochfence import __version__
 from epochfence.engine.file.decider import Decider
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.file import messages
-from epochfence.log.file.archived import ORDER
+from epochfence.log.file.archived import ARCHIVE_COMMAND
 from epochfence.log.file.database import DiskError
-from epochfence.log.file.messages import EventToAppend, Messages, Refused, Taken
-from epochfence.log.file.paths import open_socket, reach, socket_path
+from epochfence.log.file.messages import AppendAck, AppendNack, EventToAppend, MessageParser
+from epochfence.log.file.paths import call_with_socket_path, open_socket, socket_path
 from epochfence.logger import Log
 
 log = Log()
@@ -38,7 +38,7 @@ _ACCEPT_BACKOFF_S = 0.1
 class _ClientSocket:
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
-        self.parser = Messages()
+        self.parser = MessageParser()
         self.send_buffer = bytearray()
 
 
@@ -65,7 +65,7 @@ class Server:
         # A chmod after the bind would briefly let other users connect.
         old_umask = os.umask(0o177)
         try:
-            reach(path, self._listener.bind)
+            call_with_socket_path(path, self._listener.bind)
             self._listener.listen(128)
         except OSError as error:
             self._listener.close()
@@ -83,7 +83,7 @@ class Server:
             "decisions": topic_metadata.decisions_topic_id,
             "ping": True,
         }
-        self._handshake = messages.welcome(json.dumps(handshake).encode())
+        self._handshake = messages.encode_welcome(json.dumps(handshake).encode())
 
     def run(self, should_stop: Callable[[], bool]) -> None:
         """Serve until stopped or idle, then close. Raises LogError if the log is deleted."""
@@ -142,11 +142,11 @@ class Server:
             chunk = self._recv_buffer[: client.connection.recv_into(self._recv_buffer)]
             if not chunk:
                 self._disconnect(client)
-            for message in client.parser.of(chunk):
-                if isinstance(message, EventToAppend) and message.input == ORDER:
+            for message in client.parser.feed(chunk):
+                if isinstance(message, EventToAppend) and message.topic_index == ARCHIVE_COMMAND:
                     self._archive_commands.append((client, message))
-                elif isinstance(message, EventToAppend) and message.input == messages.PING:
-                    self._send(client, messages.taken(Taken(message.number, 0, 0)))
+                elif isinstance(message, EventToAppend) and message.topic_index == messages.PING:
+                    self._send(client, messages.encode_ack(AppendAck(message.request_id, 0, 0)))
                 elif isinstance(message, EventToAppend):
                     self._pending_events.append((client, message))
         except BlockingIOError:
@@ -215,13 +215,13 @@ class Server:
             log.exception("an event has found a bug in this program, and is refused")
             self._reject(batch, LogError(f"the event has found a bug in epochfence ({type(error).__name__}: {error})"))
             return
-        broadcast = b"".join(map(messages.decided, result.decisions))
-        acks_by_client: dict[_ClientSocket, list[Taken]] = {}
+        broadcast = b"".join(map(messages.encode_decision_record, result.decisions))
+        acks_by_client: dict[_ClientSocket, list[AppendAck]] = {}
         for (client, _), ack in zip(batch, result.acks, strict=True):
             if client is not None:
                 acks_by_client.setdefault(client, []).append(ack)
         for client in list(self._clients.values()):
-            self._send(client, b"".join(map(messages.taken, acks_by_client.get(client, ()))) + broadcast)
+            self._send(client, b"".join(map(messages.encode_ack, acks_by_client.get(client, ()))) + broadcast)
 
     def _run_archive_command(self, sender: _ClientSocket, command: EventToAppend) -> None:
         try:
@@ -232,14 +232,14 @@ class Server:
                 raise
             return
         for client in list(self._clients.values()):
-            self._send(client, b"".join(map(messages.decided, decisions)))
-        self._send(sender, messages.taken(Taken(command.number, result.has_more, result.result)))
+            self._send(client, b"".join(map(messages.encode_decision_record, decisions)))
+        self._send(sender, messages.encode_ack(AppendAck(command.request_id, result.has_more, result.result)))
         self._last_active_s = time.monotonic()
 
     def _reject(self, batch: Sequence[tuple[_ClientSocket | None, EventToAppend]], error: EpochfenceError) -> None:
         for client, event in batch:
             if client is not None:
-                self._send(client, messages.refused(Refused(event.number, error)))
+                self._send(client, messages.encode_nack(AppendNack(event.request_id, error)))
 
     def _owns_socket_file(self, path: Path) -> bool:
         """Whether `path` is still this server's socket. If the log was deleted, another processor may have bound it."""

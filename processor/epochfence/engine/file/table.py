@@ -25,7 +25,7 @@ class FileTable:
     def __init__(self, partition: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
         self._partition, self._log, self._decoder, self._now_ms = partition, log, decoder, now_ms
         self.closed_count = log.count_closed(partition)
-        oldest_ms = log.closed_at_ms(partition, 0)
+        oldest_ms = log.read_nth_close_time(partition, 0)
         self._oldest_ms = math.inf if oldest_ms is None else oldest_ms
         """A lower bound on all closing times, which lets most transactions skip the expiry query."""
         self._closed_delta = 0
@@ -33,21 +33,23 @@ class FileTable:
         """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
 
     def read_checkpoint(self) -> Checkpoint | None:
-        rows = self._log.in_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
+        rows = self._log.query_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
         return self._decoder.checkpoint(rows[0][1]) if rows else None
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
-        for _, value, _ in self._log.in_table(self._partition, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY):
+        for _, value, _ in self._log.query_table(
+            self._partition, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
+        ):
             yield self._decoder.record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist."""
-        for _, value, _ in self._log.in_table(self._partition, "is_late"):
+        for _, value, _ in self._log.query_table(self._partition, "is_late"):
             yield self._decoder.record(value)
 
     def clear(self) -> None:
         """Delete all rows of the partition, including its checkpoint."""
-        self._write([], [key for key, _, _ in self._log.in_table(self._partition, "true")])
+        self._write([], [key for key, _, _ in self._log.query_table(self._partition, "true")])
         self.closed_count = 0
         self.abort()
 
@@ -66,7 +68,7 @@ class FileTable:
 
     def recall(self, call_id: str) -> CallRecord | None:
         """Return the record of a closed call or a ledger, or None."""
-        rows = self._log.in_table(self._partition, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
+        rows = self._log.query_table(self._partition, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
         if not rows:
             return None
         if not is_ledger_key(call_id):
@@ -75,7 +77,7 @@ class FileTable:
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
-        rows = self._log.closed_before(self._partition, before_ms) if before_ms > self._oldest_ms else []
+        rows = self._log.list_closed_before(self._partition, before_ms) if before_ms > self._oldest_ms else []
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
     def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:

@@ -6,8 +6,15 @@ from pathlib import Path
 from confluent_kafka import KafkaError, Message
 
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError
-from epochfence.log.kafka.admin_requests import missing_right
-from epochfence.log.kafka.errors import GONE, NO_TOPIC, NOT_ALLOWED, PASSING, RecordTooLargeError, passes_by_itself
+from epochfence.log.kafka.admin_requests import missing_acl_error
+from epochfence.log.kafka.errors import (
+    MISSING_OFFSET_CODES,
+    TRANSIENT_CODES,
+    UNAUTHORIZED_CODES,
+    UNKNOWN_TOPIC_CODES,
+    RecordTooLargeError,
+    is_transient_error,
+)
 from epochfence.logger import Log
 from epochfence.protocol.invariants import InvariantError
 
@@ -27,7 +34,7 @@ class ConsumerFencedError(FencedError):
 
 
 # Unlike other clients, the processor tolerates authentication failures, to survive a credential rotation.
-_TOLERATED_CODES = PASSING | {KafkaError._AUTHENTICATION}
+_TOLERATED_CODES = TRANSIENT_CODES | {KafkaError._AUTHENTICATION}
 
 
 def is_end_of_partition(message: Message) -> bool:
@@ -49,21 +56,21 @@ def classify_fetch_error(message: Message, group: str = "of the processors") -> 
         return None
     if code in (KafkaError.FENCED_INSTANCE_ID, KafkaError._FATAL) or error.fatal():
         return ConsumerFencedError(f"fenced ({error.str()})")
-    if code in GONE:
+    if code in MISSING_OFFSET_CODES:
         return PartitionFaultError(
             message.partition() or 0,
             f"{location}: records that were not decided yet are gone ({error.str()}). Nothing was skipped. "
             "`epochfence repair` shows the way out",
         )
-    if code in NO_TOPIC:  # the topic may be back soon; otherwise the next start reports it
+    if code in UNKNOWN_TOPIC_CODES:  # the topic may be back soon; otherwise the next start reports it
         return ClusterError(f"{message.topic()} does not exist any more: {error.str()}. See `epochfence topics check`")
-    if code in NOT_ALLOWED:
+    if code in UNAUTHORIZED_CODES:
         if message.topic() is None:
-            return missing_right("join the group", f"READ on the group {group}")
-        return missing_right(f"read {message.topic()}", f"READ on the topic {message.topic()}")
+            return missing_acl_error("join the group", f"READ on the group {group}")
+        return missing_acl_error(f"read {message.topic()}", f"READ on the topic {message.topic()}")
     if message.topic() is None:
         return ClusterError(f"the consumer cannot continue: {error.str()}")
-    if passes_by_itself(error, message.partition()):
+    if is_transient_error(error, message.partition()):
         log.warning("the cluster has a problem", where=location, error=error.name(), why=error.str())
         return None
     reason = f"{location}: a record cannot be read: {error.str()}. Nothing was skipped"

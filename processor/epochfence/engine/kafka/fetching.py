@@ -20,9 +20,9 @@ from epochfence.engine.kafka.consumer_errors import PartitionFaultError, classif
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.timeout_gate import REPLY_INPUTS, TIMEOUTS_INDEX, InputEnd
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.errors import passes_by_itself
+from epochfence.log.kafka.errors import is_transient_error
 from epochfence.log.kafka.options import open_client
-from epochfence.log.kafka.reconnect import Hearing
+from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.logger import Log
 
 log = Log()
@@ -81,7 +81,7 @@ def probe_readable(config: Mapping[str, Any], topic_partition: TopicPartition) -
             error = message.error()
             if error is None or is_end_of_partition(message):
                 return True
-            if not passes_by_itself(error, topic_partition.partition):
+            if not is_transient_error(error, topic_partition.partition):
                 return False
             had_transient_error = True
         return had_transient_error or not _is_leader_reachable(consumer, topic_partition)
@@ -113,7 +113,7 @@ class Fetcher:
         self._group = group
         self._topics = input_topics
         self._index_by_topic = {topic: input_index for input_index, topic in enumerate(input_topics)}
-        self._stall_detector = Hearing()
+        self._stall_detector = StallDetector()
         self._paused: set[InputKey] = set()
         """Inputs paused for backpressure."""
         self._stopped: set[int] = set()
@@ -175,7 +175,7 @@ class Fetcher:
             for input_index, task in inputs
             if (input_index, task.partition_id) not in self._paused and task.partition_id not in self._stopped
         }
-        reason = self._stall_detector.lost(self._consumer, positions, self._reader_config)
+        reason = self._stall_detector.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
             raise ClusterError(f"the consumer has lost the cluster: {reason}. A new start connects again")
 
@@ -331,7 +331,7 @@ class Fetcher:
     def _request_fresh_eofs(self, tasks: Tasks) -> None:
         """Seek each fully fetched input to its current position, which makes librdkafka report EOF again."""
         self._stalled_since_s.clear()
-        self._stall_detector.stood_still()
+        self._stall_detector.on_process_suspended()
         log.info("the process stood still: asking for the ends of all inputs again")
         for task in tasks.values():
             for input_index in range(len(self._topics)):
@@ -400,7 +400,7 @@ class Fetcher:
                     if records > max_records or size > max_bytes:
                         self._consumer.pause([self._to_topic_partition(input_key)])
                         self._paused.add(input_key)
-                        self._stall_detector.paused((self._topics[input_index], task.partition_id))
+                        self._stall_detector.on_pause((self._topics[input_index], task.partition_id))
                 elif records < max_records // 4 and size < max_bytes // 4:
                     self._consumer.resume([self._to_topic_partition(input_key)])
                     self._paused.discard(input_key)
@@ -411,7 +411,7 @@ class Fetcher:
         """Reset all state and wait for fresh EOF events, because the consumer's cached high watermarks may be stale."""
         self._paused.clear()
         self._stopped.clear()
-        self._stall_detector = Hearing()
+        self._stall_detector = StallDetector()
         self._reset_ends()
         for partition in partitions:
             for input_index in range(len(self._topics)):
@@ -419,7 +419,7 @@ class Fetcher:
 
     def on_rewind(self, partition: int) -> None:
         """Reset a partition's state after the worker has cleared its merge and rewound it to the last commit."""
-        self._stall_detector = Hearing()
+        self._stall_detector = StallDetector()
         paused = [input_key for input_key in self._paused if input_key[1] == partition]
         if paused:
             self._consumer.resume([self._to_topic_partition(input_key) for input_key in paused])

@@ -21,7 +21,7 @@ from confluent_kafka.admin import OffsetSpec
 
 from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
 from epochfence.errors import ClusterError, EpochfenceError
-from epochfence.log.kafka.reconnect import close_admin, lasting_admin
+from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.logger import Log
 
 log = Log()
@@ -49,7 +49,7 @@ class LeaderEndPoller(threading.Thread):
 
     def __init__(self, admin_config: Mapping[str, Any], input_topics: tuple[str, ...]) -> None:
         super().__init__(name="leader ends", daemon=True)
-        self._admin = lasting_admin(admin_config)
+        self._admin = create_reconnecting_admin(admin_config)
         self._topics = input_topics
         self._topic_partitions: list[TopicPartitionKey] = []
         self._watermarks: dict[TopicPartitionKey, _LeaderWatermark] = {}

@@ -17,10 +17,10 @@ from confluent_kafka import ConsumerGroupState, KafkaError
 from confluent_kafka.admin import ConsumerGroupDescription
 
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.admin_requests import failed_with, wait
-from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.admin_requests import failed_with, wait_for_response
+from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.kafka.options import admin_config, processor_consumer_config
-from epochfence.log.kafka.reconnect import close_admin, lasting_admin
+from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
@@ -124,12 +124,12 @@ class Membership:
 
     def _fetch_description(self) -> ConsumerGroupDescription | None:
         """Describe the group, or return None if it does not exist."""
-        admin = lasting_admin(self._config)
+        admin = create_reconnecting_admin(self._config)
         try:
-            future = request_description(admin, self._group, _REQUEST_TIMEOUT_S)
+            future = describe_group(admin, self._group, _REQUEST_TIMEOUT_S)
             if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
                 return None
-            description: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
+            description: ConsumerGroupDescription = wait_for_response(f"describe the group {self._group}", future)
             return description
         finally:
             # A traceback would otherwise keep the client alive until the next garbage collection.

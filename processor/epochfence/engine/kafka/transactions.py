@@ -47,9 +47,9 @@ from epochfence.engine.kafka.hang_guard import HangGuard
 from epochfence.engine.kafka.transaction_size import TransactionPacer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
 from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
-from epochfence.log.kafka.admin_requests import compression_advice, missing_right
+from epochfence.log.kafka.admin_requests import get_compression_hint, missing_acl_error
 from epochfence.log.kafka.errors import RecordTooLargeError
-from epochfence.log.kafka.options import IDLE_MS, LIBRDKAFKA_LOGGER
+from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, MAX_IDLE_MS
 from epochfence.logger import Log
 
 log = Log()
@@ -154,7 +154,7 @@ class Transactions:
         """Polled during a throttled flush. True cancels the wait."""
         # Do not close idle connections: a throttled response may take longer than the idle limit.
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
-        self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or IDLE_MS) / 1000
+        self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or MAX_IDLE_MS) / 1000
         self._timeout_s = get_call_timeout_s(transaction_timeout_ms)
         self._retry_risk_s = _get_request_timeout_s(config, transaction_timeout_ms) / 2
         """If a transaction takes longer, librdkafka may have resent one of its requests."""
@@ -450,7 +450,7 @@ class Transactions:
         # If no record exceeds batch.size, the topic's size limit was just lowered, and a retry may succeed.
         if error.code() in _TOO_LARGE_CODES and self._largest_record[0] > int(self._config.get("batch.size", 0)):
             raise RecordTooLargeError(*self._largest_record)
-        is_fatal = error.code() in _ACL_BY_ERROR or compression_advice(error)
+        is_fatal = error.code() in _ACL_BY_ERROR or get_compression_hint(error)
         self._abort_and_raise(step, error.str(), error.name(), self._to_fatal_error(step, error) if is_fatal else None)
 
     def _abort_and_raise(
@@ -505,12 +505,12 @@ class Transactions:
         if error.code() in _FENCED_CODES:
             return FencedError(f"could not {step}: fenced ({error.name()})")
         if error.code() in _ACL_BY_ERROR:
-            return missing_right(step, _ACL_BY_ERROR[error.code()].format(self._config["transactional.id"]))
+            return missing_acl_error(step, _ACL_BY_ERROR[error.code()].format(self._config["transactional.id"]))
         if error.code() == KafkaError.INVALID_TRANSACTION_TIMEOUT:
             return UsageError(
                 f"could not {step}, because the cluster does not allow it: {error.str()}. Lower transaction_timeout_ms"
             )
-        if hint := compression_advice(error):
+        if hint := get_compression_hint(error):
             return UsageError(f"could not {step}: {error.str()}. {hint}")
         return ClusterError(
             f"could not {step}, and the result is not known: {error.str()}. A new start continues, and no event "
@@ -541,13 +541,13 @@ class ProducerSink:
         self._decisions_topic = topic_metadata.decisions_topic
         self._table_topic = topic_metadata.table_topic
 
-    def decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._transactions.produce(self._decisions_topic, partition, key, value)
 
-    def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
+    def write_decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
         self._transactions.produce(self._decisions_topic, partition, key, value, snapshot)
 
-    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         self._transactions.produce(self._table_topic, partition, key, value)
 
 

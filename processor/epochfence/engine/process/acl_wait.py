@@ -17,10 +17,10 @@ from epochfence.engine.process.preflight import find_missing_processor_acls
 from epochfence.engine.process.supervisor import WorkerStatus
 from epochfence.engine.process.worker import Worker
 from epochfence.errors import AccessError, ClusterError
-from epochfence.log.kafka.acls_by_role import in_words
+from epochfence.log.kafka.acls_by_role import format_missing_acls
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reader import Stopped
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
@@ -79,7 +79,7 @@ class _AclWatch:
         self.missing = ""
         """A description of the missing ACLs, or ""."""
         self._settings, self._health = settings, health
-        self._admin = lasting_admin(admin_config(settings, bootstrap))
+        self._admin = create_reconnecting_admin(admin_config(settings, bootstrap))
         self._stop_event = threading.Event()
 
     def __enter__(self) -> "_AclWatch":
@@ -92,7 +92,7 @@ class _AclWatch:
     def _run(self) -> None:
         while not self._stop_event.wait(ACL_POLL_INTERVAL_S):
             try:
-                missing = in_words("processor", find_missing_processor_acls(self._admin, self._settings))
+                missing = format_missing_acls("processor", find_missing_processor_acls(self._admin, self._settings))
             except Exception as error:  # noqa: BLE001 - without this thread a worker would wait for ever for an ACL
                 log.warning("the rights could not be checked", why=str(error), kind=type(error).__name__)
                 continue

@@ -29,10 +29,10 @@ from epochfence.engine.table_writing import KeyValueRow, encode_table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import CommittedRecord, LogRecord, Sink, TopicFacts
-from epochfence.log.kafka.errors import PASSING, RecordTooLargeError
-from epochfence.log.kafka.extra_partitions import extra_partitions
-from epochfence.log.kafka.group_requests import committed_offsets
-from epochfence.log.kafka.reader import KafkaHistory, Stopped, high_watermarks, last_records
+from epochfence.log.kafka.errors import TRANSIENT_CODES, RecordTooLargeError
+from epochfence.log.kafka.extra_partitions import find_extra_partitions
+from epochfence.log.kafka.group_requests import fetch_committed_offsets
+from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_watermarks, fetch_last_records
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import Head, seq_named_in
@@ -212,7 +212,7 @@ class Restorer:
         self, partitions: list[int], should_stop: Callable[[], bool]
     ) -> list[dict[int, CommittedRecord]]:
         return [
-            last_records(self._admin, self._reader_config, topic, partitions, should_stop)
+            fetch_last_records(self._admin, self._reader_config, topic, partitions, should_stop)
             for topic in self._output_topics
         ]
 
@@ -226,14 +226,14 @@ class Restorer:
             return False
         partition, ends = self._active_restore
         self._wait_for_group_offsets([partition])
-        return high_watermarks(self._admin, self._output_topics, [partition]) == ends
+        return fetch_high_watermarks(self._admin, self._output_topics, [partition]) == ends
 
     def fetch_parking_offsets(self, gained: list[int]) -> list[TopicPartition]:
         """Return the end offsets of the gained partitions' inputs, where the consumer idles until they are restored.
 
         OFFSET_END would not do, because librdkafka resolves it in the background, which races with the later seek.
         """
-        ends = high_watermarks(self._admin, self._topic_metadata.input_topics, gained)
+        ends = fetch_high_watermarks(self._admin, self._topic_metadata.input_topics, gained)
         return [TopicPartition(topic, partition, offset) for (topic, partition), offset in ends.items()]
 
     def restore_gained(
@@ -252,7 +252,7 @@ class Restorer:
         try:
             position = self._wait_for_offsets_in_thread(partition, offsets_config, should_stop)
             self._active_restore = _ActiveRestore(
-                partition, high_watermarks(self._admin, self._output_topics, [partition])
+                partition, fetch_high_watermarks(self._admin, self._output_topics, [partition])
             )
             return self._restore_with_quota_retry(partition, position, should_stop)
         finally:
@@ -266,7 +266,7 @@ class Restorer:
         topic_partitions = [TopicPartition(topic, partition) for topic in self._topic_metadata.input_topics]
         while True:
             executor = futures.ThreadPoolExecutor(1, "group offsets")
-            future = executor.submit(committed_offsets, config, topic_partitions)
+            future = executor.submit(fetch_committed_offsets, config, topic_partitions)
             executor.shutdown(wait=False)
             is_done = False
             while not is_done:
@@ -323,10 +323,10 @@ class Restorer:
 
     def _has_extra_partitions(self) -> bool:
         """Check twice, because the group leader may have seen new partitions before the broker queried here."""
-        if extra_partitions(self._admin, self._topic_metadata):
+        if find_extra_partitions(self._admin, self._topic_metadata):
             return True
         time.sleep(_METADATA_PROPAGATION_S)
-        return bool(extra_partitions(self._admin, self._topic_metadata))
+        return bool(find_extra_partitions(self._admin, self._topic_metadata))
 
     def _wait_for_group_offsets(self, partitions: list[int]) -> dict[int, GroupPosition]:
         topic_partitions = [
@@ -338,7 +338,7 @@ class Restorer:
                 break
             except KafkaException as error:
                 reason = error.args[0]
-                if reason.code() not in PASSING and not reason.retriable():
+                if reason.code() not in TRANSIENT_CODES and not reason.retriable():
                     raise ClusterError(f"could not ask for the group's offsets: {reason.str()}") from None
                 log.warning("waiting for the group's pending offsets", why=reason.str())
             if self._should_stop():
@@ -401,7 +401,7 @@ class Restorer:
         try:
             for transaction in split_table_rewrite(rewrite, self._get_rewrite_max_bytes):
                 for key, value in transaction:
-                    self._sink.table(partition, key, value)
+                    self._sink.write_table_row(partition, key, value)
                 # Include the group's offsets, so that a worker that has lost the partition is fenced.
                 self._transactions.commit(
                     build_group_offsets(self._topic_metadata, task), self._consumer.consumer_group_metadata()

@@ -14,7 +14,7 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.rejection_log import RejectionLog
 from epochfence.errors import EpochfenceError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.extra_partitions import stray_records
+from epochfence.log.kafka.extra_partitions import find_stray_records
 from epochfence.stories.rejections import EXTRA_PARTITION, RejectionKind
 
 _POLL_INTERVAL_S = 5.0
@@ -41,8 +41,8 @@ class ExtraPartitionWatch(threading.Thread):
         self._stop_event.set()
 
     def _check(self) -> None:
-        strays = stray_records(self._admin, self._topic_metadata) if self._metrics.has_partition(0) else []
-        self._metrics.stray_offsets = sum(stray.offsets for stray in strays)
+        strays = find_stray_records(self._admin, self._topic_metadata) if self._metrics.has_partition(0) else []
+        self._metrics.stray_offsets = sum(stray.offset_count for stray in strays)
         new_counts = Counter[RejectionKind]()
         for topic, partition, (earliest, end) in strays:
             start = max(earliest, self._reported_offsets.get((topic, partition), 0))

@@ -10,7 +10,7 @@ import time
 from epochfence.engine.kafka.fetching import HiddenInput
 from epochfence.engine.process.metrics import BlockingProducer, Metrics
 from epochfence.errors import EpochfenceError
-from epochfence.log.kafka.open_transactions import CannotAskError, TransactionWitness
+from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector
 from epochfence.logger import Log
 from epochfence.settings import Settings
 from epochfence.text.printable import printable
@@ -55,8 +55,8 @@ class OpenTransactionWatch(threading.Thread):
 
     def _identify_producers(self, inputs: list[HiddenInput]) -> None:
         try:
-            with TransactionWitness(self._settings, self._bootstrap) as inspector:
-                oldest = inspector.oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
+            with TransactionInspector(self._settings, self._bootstrap) as inspector:
+                oldest = inspector.find_oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
         except (CannotAskError, EpochfenceError) as error:
             for hidden in inputs:
                 self._report(hidden, "", "", unnamed_because=str(error))

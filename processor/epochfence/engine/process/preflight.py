@@ -7,17 +7,24 @@ from confluent_kafka.admin import AdminClient
 from epochfence.engine.mirrored_events import find_copy_evidence
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, Right, may, missing_rights, refuse_without
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
-from epochfence.log.kafka.broker_requirements import broker_faults, broker_settings
+from epochfence.log.kafka.acls_by_role import (
+    GROUP,
+    TOPIC,
+    Acl,
+    find_missing_acls,
+    is_authorized,
+    raise_for_missing_acls,
+)
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka
+from epochfence.log.kafka.broker_requirements import fetch_broker_settings, find_broker_faults
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import RACK, reader_config, sender_config
 from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
+from epochfence.log.kafka.schema_writing import find_missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import describe_topics, topic_facts
-from epochfence.log.kafka.topic_requirements import TopicNeeds
-from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, in_one_line
+from epochfence.log.kafka.topic_facts import describe_topics, fetch_topic_metadata
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, format_differences
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -32,37 +39,39 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
     Raises UsageError for an unusable topic, LogError for a copied log, and ClusterError if no broker responds. Other
     deviations from the expected configuration are logged.
     """
-    prefix, requirements = settings.topic_prefix, TopicNeeds.of(settings)
+    prefix, requirements = settings.topic_prefix, TopicRequirements.from_settings(settings)
     admin, consumer_config = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
-    refuse_without("processor", find_missing_processor_acls(admin, settings, starting=True))
+    raise_for_missing_acls("processor", find_missing_processor_acls(admin, settings, starting=True))
     # Ignore this error, because `compare_topics` reports all problems together.
     with suppress(UsageError):
         describe_topics(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
-    comparison = compare_topics(admin, consumer_config, prefix, needs=requirements)
+    comparison = compare_topics(admin, consumer_config, prefix, requirements=requirements)
     differences = comparison.differences
-    fatal = [difference for difference in differences if difference.stops_processor(prefix)]
+    fatal = [difference for difference in differences if difference.blocks_startup(prefix)]
     if fatal:
-        raise UsageError("the processor cannot use these topics: " + in_one_line(fatal))
+        raise UsageError("the processor cannot use these topics: " + format_differences(fatal))
     schemas_topic = topic_name(prefix, SCHEMAS)
     non_schema_differences = [difference for difference in differences if not difference.is_schema]
-    if non_schema_differences != differences and may(admin, "WRITE", schemas_topic):
+    if non_schema_differences != differences and is_authorized(admin, "WRITE", schemas_topic):
         write_schemas(
-            sender_config(settings, bootstrap), schemas_topic, missing_schemas(admin, consumer_config, schemas_topic)
+            sender_config(settings, bootstrap),
+            schemas_topic,
+            find_missing_schemas(admin, consumer_config, schemas_topic),
         )
         differences = non_schema_differences
-    topic_metadata = topic_facts(admin, consumer_config, prefix, refuse_copy=True)
+    topic_metadata = fetch_topic_metadata(admin, consumer_config, prefix, reject_copy=True)
     if settings.refuse_copied_events:
         reject_copied_events(admin, settings, bootstrap, topic_metadata)
     pin_partition_count(admin, sender_config(settings, bootstrap), consumer_config, prefix)
     for difference in differences:
         _warn_about_difference(difference)
-    for note in comparison.notes():
+    for note in comparison.format_warnings():
         log.warning(note)
     if settings.kafka.get(RACK):
         log.warning(f"the processor reads from partition leaders, whatever {RACK} under [kafka] says")
-    topics = ask("list the topics", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
-    for fault in broker_faults(broker_settings(admin), settings, topics):
-        log.warning(fault.sentence, broker=fault.broker)
+    topics = call_kafka("list the topics", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S)).topics
+    for fault in find_broker_faults(fetch_broker_settings(admin), settings, topics):
+        log.warning(fault.message, broker=fault.broker)
 
 
 def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts) -> None:
@@ -82,12 +91,12 @@ def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str,
             )
 
 
-def find_missing_processor_acls(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
+def find_missing_processor_acls(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Acl]:
     """Return the required ACLs that are missing. `starting` also checks the group ACL and DESCRIBE_CONFIGS."""
     resource_types = (TOPIC, GROUP) if starting else (TOPIC,)
-    missing = missing_rights(admin, "processor", settings.topic_prefix, resource_types)
+    missing = find_missing_acls(admin, "processor", settings.topic_prefix, resource_types)
     unwritten_topics = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]
-    optional = [Right(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unwritten_topics]
+    optional = [Acl(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unwritten_topics]
     return [acl for acl in missing if (starting or acl.operation != "DESCRIBE_CONFIGS") and acl not in optional]
 
 

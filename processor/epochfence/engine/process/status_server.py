@@ -22,7 +22,7 @@ from epochfence.engine.process.metrics import Metrics, TopicPartitionKey
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
@@ -201,7 +201,7 @@ def _poll_stable_offsets(settings: Settings, bootstrap: str, metrics: Metrics, s
 
     The consumer knows only high watermarks, which would count other producers' open transactions as lag.
     """
-    admin = lasting_admin(admin_config(settings, bootstrap))
+    admin = create_reconnecting_admin(admin_config(settings, bootstrap))
     while not stop_event.wait(OFFSET_POLL_INTERVAL_S):
         inputs = metrics.inputs
         if not inputs:

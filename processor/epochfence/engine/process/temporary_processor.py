@@ -12,12 +12,12 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.process.supervisor import build_worker_command
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_requests import delete_group
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.topic_requirements import TopicNeeds
+from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics, load_topic_specs, topic_name
 from epochfence.settings import Settings
 
@@ -36,14 +36,14 @@ def temporary_topics(settings: Settings, bootstrap: str, *, keep: bool, progress
     """Create the topics for `settings.topic_prefix`. On exit, delete them and the processor's group unless `keep`."""
     admin = open_admin(settings, bootstrap)
     # Check the connection outside the `try`: with an unreachable cluster there is nothing to clean up.
-    ask("list the topics", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S))
+    call_kafka("list the topics", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S))
     try:
         apply_topics(
             admin,
             sender_config(settings, bootstrap),
             settings.topic_prefix,
             reader_config=reader_config(settings, bootstrap),
-            needs=TopicNeeds.of(settings),
+            requirements=TopicRequirements.from_settings(settings),
         )
         yield
     finally:
@@ -55,10 +55,10 @@ def _delete_topics_and_group(admin: AdminClient, prefix: str, progress: Progress
     """Report failures to `progress` instead of raising, which could mask an earlier exception."""
     names = [topic_name(prefix, name) for name in load_topic_specs()]
     try:
-        metadata = admin.list_topics(timeout=ANSWER_TIMEOUT_S)
+        metadata = admin.list_topics(timeout=RESPONSE_TIMEOUT_S)
         # Delete all names, because the list may lack a topic that was created a moment ago.
-        for name, future in admin.delete_topics(names, request_timeout=ANSWER_TIMEOUT_S).items():
-            failure = future.exception(timeout=ANSWER_TIMEOUT_S + 1)
+        for name, future in admin.delete_topics(names, request_timeout=RESPONSE_TIMEOUT_S).items():
+            failure = future.exception(timeout=RESPONSE_TIMEOUT_S + 1)
             if failure is not None and name in metadata.topics:
                 raise failure
         wait_for_every_broker(admin, metadata.brokers, dict.fromkeys(names))
@@ -69,7 +69,7 @@ def _delete_topics_and_group(admin: AdminClient, prefix: str, progress: Progress
 
 
 def _delete_group_if_listed(admin: AdminClient, group: str) -> None:
-    groups = admin.list_consumer_groups(request_timeout=ANSWER_TIMEOUT_S).result(timeout=ANSWER_TIMEOUT_S + 1)
+    groups = admin.list_consumer_groups(request_timeout=RESPONSE_TIMEOUT_S).result(timeout=RESPONSE_TIMEOUT_S + 1)
     if any(listing.group_id == group for listing in groups.valid):
         delete_group(admin, group)
 

@@ -60,9 +60,9 @@ from epochfence.log.kafka.options import (
     reader_config,
 )
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
-from epochfence.log.kafka.reconnect import Hearing
+from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import smallest_message_limit, topic_facts
+from epochfence.log.kafka.topic_facts import fetch_min_message_limit, fetch_topic_metadata
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
@@ -161,7 +161,7 @@ _TOPIC_WAIT_S = 30.0
 
 
 def _on_consumer_throttle(metrics: Metrics, event: ThrottleEvent) -> None:
-    Hearing.throttled(event)
+    StallDetector.on_throttle(event)
     metrics.on_throttle("consumer", event.throttle_time)
 
 
@@ -203,7 +203,9 @@ class Worker:
         admin = open_admin(settings, bootstrap)
         read_config = reader_config(settings, bootstrap)
         # The parent process has seen the topics. A broker that has just started may not know them yet.
-        self._topic_metadata = topic_facts(admin, read_config, settings.topic_prefix, _TOPIC_WAIT_S, self._should_stop)
+        self._topic_metadata = fetch_topic_metadata(
+            admin, read_config, settings.topic_prefix, _TOPIC_WAIT_S, self._should_stop
+        )
         self._tasks: dict[int, PartitionTask] = {}
         self._suspended_tasks: dict[int, PartitionTask] = {}
         """The tasks of the last assignment, in their committed state, while the group rebalances."""
@@ -224,7 +226,7 @@ class Worker:
             self._consumer, self._topic_metadata.input_topics, read_config, consumer_config["group.id"]
         )
         self._leader_ends = LeaderEndPoller(admin_config(settings, bootstrap), self._topic_metadata.input_topics)
-        max_message_bytes = smallest_message_limit(
+        max_message_bytes = fetch_min_message_limit(
             admin, [self._topic_metadata.decisions_topic, self._topic_metadata.table_topic]
         )
         producer_config = processor_producer_config(settings, bootstrap, slot, max_message_bytes)

@@ -8,32 +8,32 @@ disk space with SHRINK, VACUUM or TRUNCATE_WAL.
 import json
 from typing import NamedTuple
 
-FOLDER_NOTE = "archive folder"
+ARCHIVE_DIRECTORY_KEY = "archive folder"
 
-ORDER = 255
+ARCHIVE_COMMAND = 255
 """The `EventToAppend.topic_index` that marks a command. The key is its name, and the value its JSON arguments.
 
 The response is an `AppendAck`, with `has_more` in its `partition` field and `result` in its `offset` field.
 """
-FORGET = b"forget"
+EXPIRE = b"forget"
 DROP = b"drop"
 SWEEP = b"sweep"
 SHRINK = b"shrink"
-WRITE_ANEW = b"write anew"
-EMPTY_WAL = b"empty wal"
+VACUUM = b"write anew"
+TRUNCATE_WAL = b"empty wal"
 
 
-class OrderResult(NamedTuple):
+class ArchiveCommandResult(NamedTuple):
     """A command's result. If `has_more` is set, the command must be sent again."""
 
     has_more: bool
     result: int = 0
 
 
-def checkpoint_note(number: int) -> str:
+def archived_checkpoint_key(partition: int) -> str:
     """Return the metadata key of a partition's last archived checkpoint, which is stored in hex."""
-    return f"archived checkpoint {number}"
+    return f"archived checkpoint {partition}"
 
 
-def order_text(**values: int | str) -> bytes:
-    return json.dumps(values).encode()
+def encode_command_arguments(**arguments: int | str) -> bytes:
+    return json.dumps(arguments).encode()

@@ -5,11 +5,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from epochfence.log.file.database import LogFile, errors_named
+from epochfence.log.file.database import LogFile, translate_file_errors
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.interface import CommittedRecord, Span
 
-_LOOK_EVERY_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 class FileCommittedLog:
@@ -21,9 +21,9 @@ class FileCommittedLog:
         self._name = name
         self._stop = stop
         self.topic = self._log.prefix + name
-        self.partition_count = self._log.facts.partition_count
-        self.present_count = self.partition_count
-        self.lookup = FileSchemaLookup(path)
+        self.partition_count = self._log.topic_metadata.partition_count
+        self.actual_partition_count = self.partition_count
+        self.schema_lookup = FileSchemaLookup(path)
 
     def __enter__(self) -> "FileCommittedLog":
         return self
@@ -31,42 +31,44 @@ class FileCommittedLog:
     def __exit__(self, *_: object) -> None:
         self._log.close()
 
-    def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
+    def fetch_full_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Return each partition's current offset range."""
         return {
-            number: Span(self._log.begin(self._name, number), self._log.end(self._name, number))
-            for number in partitions
+            partition: Span(self._log.start_offset(self._name, partition), self._log.end_offset(self._name, partition))
+            for partition in partitions
         }
 
-    def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
+    def fetch_tail_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Return an empty span at the end of each partition, for following only new records."""
-        ends = {number: self._log.end(self._name, number) for number in partitions}
-        return {number: Span(end, end) for number, end in ends.items()}
+        ends = {partition: self._log.end_offset(self._name, partition) for partition in partitions}
+        return {partition: Span(end, end) for partition, end in ends.items()}
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
         """Yield the records in `spans` in timestamp order. With `follow`, keep tailing until `stop` returns True."""
-        with errors_named(self._log.path):
-            yield from self._read(spans)
-            positions = {number: span.end for number, span in spans.items()}
+        with translate_file_errors(self._log.path):
+            yield from self._read_merged(spans)
+            positions = {partition: span.end for partition, span in spans.items()}
             while follow and not self._stop():
-                ends = {number: self._log.end(self._name, number) for number in positions}
-                yield from self._read({number: Span(start, ends[number]) for number, start in positions.items()})
+                ends = {partition: self._log.end_offset(self._name, partition) for partition in positions}
+                yield from self._read_merged(
+                    {partition: Span(start, ends[partition]) for partition, start in positions.items()}
+                )
                 if positions == ends:
-                    time.sleep(_LOOK_EVERY_S)
+                    time.sleep(_POLL_INTERVAL_S)
                 positions = ends
 
-    def _read(self, spans: Mapping[int, Span]) -> Iterator[CommittedRecord]:
-        records = [self._records(number, span) for number, span in spans.items() if span.start < span.end]
-        for record in heapq.merge(*records, key=lambda record: record.timestamp_ms):
+    def _read_merged(self, spans: Mapping[int, Span]) -> Iterator[CommittedRecord]:
+        streams = [self._read_partition(partition, span) for partition, span in spans.items() if span.start < span.end]
+        for record in heapq.merge(*streams, key=lambda record: record.timestamp_ms):
             if self._stop():
                 return
             yield record
 
-    def _records(self, number: int, span: Span) -> Iterator[CommittedRecord]:
+    def _read_partition(self, partition: int, span: Span) -> Iterator[CommittedRecord]:
         # Ignore the span for the table: an update moves a row to a new offset, possibly past the span's end.
         if self._name == "epoch-table":
-            rows = self._log.table_rows(number)
+            rows = self._log.read_table(partition)
         else:
-            rows = self._log.rows(self._name, number, *span, whole=True)
+            rows = self._log.read_rows(self._name, partition, *span, fail_if_archived=True)
         for row in rows:
-            yield CommittedRecord(number, *row)
+            yield CommittedRecord(partition, *row)

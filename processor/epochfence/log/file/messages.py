@@ -24,14 +24,14 @@ PING = 254
 WELCOME says whether the processor supports it.
 """
 
-WELCOME, SAY, TAKEN, REFUSED, DECIDED = b"wstrd"
-LONGEST = 64 << 20
-_HEAD = struct.Struct(">IB")
-_SAY = struct.Struct(">QBI")
-_TAKEN = struct.Struct(">QIQ")
-_REFUSED = struct.Struct(">QB")
-_DECIDED = struct.Struct(">IQqI")
-_KINDS: dict[int, type[EpochfenceError]] = {
+WELCOME, APPEND, ACK, NACK, DECISION = b"wstrd"
+MAX_MESSAGE_BYTES = 64 << 20
+_FRAME_HEADER = struct.Struct(">IB")
+_APPEND_HEADER = struct.Struct(">QBI")
+_ACK_BODY = struct.Struct(">QIQ")
+_NACK_HEADER = struct.Struct(">QB")
+_DECISION_HEADER = struct.Struct(">IQqI")
+_ERRORS_BY_EXIT_CODE: dict[int, type[EpochfenceError]] = {
     kind.exit_code: kind for kind in (EpochfenceError, UsageError, ClusterError, LogError, FencedError)
 }
 
@@ -39,24 +39,24 @@ _KINDS: dict[int, type[EpochfenceError]] = {
 class EventToAppend(NamedTuple):
     """A request to append an event to INPUT_TOPICS[topic_index]."""
 
-    number: int
-    input: int
+    request_id: int
+    topic_index: int
     key: bytes
     value: bytes
 
 
-class Taken(NamedTuple):
+class AppendAck(NamedTuple):
     """The event is in the log and decided."""
 
-    number: int
+    request_id: int
     partition: int
     offset: int
 
 
-class Refused(NamedTuple):
+class AppendNack(NamedTuple):
     """The event is not in the log."""
 
-    number: int
+    request_id: int
     error: EpochfenceError
 
 
@@ -70,85 +70,93 @@ class DecisionRecord(NamedTuple):
     value: bytes
 
 
-Message = EventToAppend | Taken | Refused | DecisionRecord | bytes
+SocketMessage = EventToAppend | AppendAck | AppendNack | DecisionRecord | bytes
 """Plain bytes are the payload of a WELCOME."""
 
 
-def error_of(exit_code: int, text: str) -> EpochfenceError:
+def rebuild_error(exit_code: int, text: str) -> EpochfenceError:
     """Recreate an error that another process reported."""
-    return _KINDS.get(exit_code, EpochfenceError)(text)
+    return _ERRORS_BY_EXIT_CODE.get(exit_code, EpochfenceError)(text)
 
 
-def _framed(kind: int, content: bytes) -> bytes:
-    return _HEAD.pack(len(content), kind) + content
+def _encode_frame(kind: int, payload: bytes) -> bytes:
+    return _FRAME_HEADER.pack(len(payload), kind) + payload
 
 
-def welcome(content: bytes) -> bytes:
-    return _framed(WELCOME, content)
+def encode_welcome(payload: bytes) -> bytes:
+    return _encode_frame(WELCOME, payload)
 
 
-def said(message: EventToAppend) -> bytes:
-    return _framed(SAY, _SAY.pack(message.number, message.input, len(message.key)) + message.key + message.value)
-
-
-def taken(message: Taken) -> bytes:
-    return _framed(TAKEN, _TAKEN.pack(*message))
-
-
-def refused(message: Refused) -> bytes:
-    return _framed(
-        REFUSED, _REFUSED.pack(message.number, message.error.exit_code) + str(message.error).encode("utf-8", "replace")
+def encode_append(message: EventToAppend) -> bytes:
+    return _encode_frame(
+        APPEND,
+        _APPEND_HEADER.pack(message.request_id, message.topic_index, len(message.key)) + message.key + message.value,
     )
 
 
-def decided(message: DecisionRecord) -> bytes:
-    head = _DECIDED.pack(message.partition, message.offset, message.timestamp_ms, len(message.key))
-    return _framed(DECIDED, head + message.key + message.value)
+def encode_ack(message: AppendAck) -> bytes:
+    return _encode_frame(ACK, _ACK_BODY.pack(*message))
 
 
-class Messages:
+def encode_nack(message: AppendNack) -> bytes:
+    return _encode_frame(
+        NACK,
+        _NACK_HEADER.pack(message.request_id, message.error.exit_code) + str(message.error).encode("utf-8", "replace"),
+    )
+
+
+def encode_decision_record(message: DecisionRecord) -> bytes:
+    header = _DECISION_HEADER.pack(message.partition, message.offset, message.timestamp_ms, len(message.key))
+    return _encode_frame(DECISION, header + message.key + message.value)
+
+
+class MessageParser:
     """An incremental parser for the socket's byte stream."""
 
     def __init__(self) -> None:
-        self._pieces = bytearray()
+        self._buffer = bytearray()
 
-    def of(self, piece: bytes | memoryview) -> Iterator[Message]:
+    def feed(self, chunk: bytes | memoryview) -> Iterator[SocketMessage]:
         """Add received bytes and yield each complete message. Raises ClusterError for a malformed frame."""
-        self._pieces += piece
-        held = self._pieces
-        at = 0
+        self._buffer += chunk
+        buffer = self._buffer
+        position = 0
         try:
-            while len(held) - at >= _HEAD.size:
-                length, kind = _HEAD.unpack_from(held, at)
-                if length > LONGEST:
+            while len(buffer) - position >= _FRAME_HEADER.size:
+                length, kind = _FRAME_HEADER.unpack_from(buffer, position)
+                if length > MAX_MESSAGE_BYTES:
                     raise ClusterError("the log's socket has received bytes that are not a message")
-                end = at + _HEAD.size + length
-                if len(held) < end:
+                end = position + _FRAME_HEADER.size + length
+                if len(buffer) < end:
                     break
-                content = bytes(held[at + _HEAD.size : end])
-                at = end
-                yield _read(kind, content)
+                payload = bytes(buffer[position + _FRAME_HEADER.size : end])
+                position = end
+                yield _decode_message(kind, payload)
         finally:
-            del held[:at]
+            del buffer[:position]
 
 
-def _read(kind: int, content: bytes) -> Message:
+def _decode_message(kind: int, payload: bytes) -> SocketMessage:
     try:
-        if kind == SAY:
-            number, input, length = _SAY.unpack_from(content)
-            key_end = _SAY.size + length
-            return EventToAppend(number, input, content[_SAY.size : key_end], content[key_end:])
-        if kind == TAKEN:
-            return Taken(*_TAKEN.unpack(content))
-        if kind == REFUSED:
-            number, exit_code = _REFUSED.unpack_from(content)
-            return Refused(number, error_of(exit_code, content[_REFUSED.size :].decode("utf-8", "replace")))
-        if kind == DECIDED:
-            partition, offset, timestamp_ms, length = _DECIDED.unpack_from(content)
-            key_end = _DECIDED.size + length
-            return DecisionRecord(partition, offset, timestamp_ms, content[_DECIDED.size : key_end], content[key_end:])
+        if kind == APPEND:
+            request_id, topic_index, key_length = _APPEND_HEADER.unpack_from(payload)
+            key_end = _APPEND_HEADER.size + key_length
+            return EventToAppend(request_id, topic_index, payload[_APPEND_HEADER.size : key_end], payload[key_end:])
+        if kind == ACK:
+            return AppendAck(*_ACK_BODY.unpack(payload))
+        if kind == NACK:
+            request_id, exit_code = _NACK_HEADER.unpack_from(payload)
+            return AppendNack(
+                request_id, rebuild_error(exit_code, payload[_NACK_HEADER.size :].decode("utf-8", "replace"))
+            )
+        if kind == DECISION:
+            partition, offset, timestamp_ms, key_length = _DECISION_HEADER.unpack_from(payload)
+            key_end = _DECISION_HEADER.size + key_length
+            return DecisionRecord(
+                partition, offset, timestamp_ms, payload[_DECISION_HEADER.size : key_end], payload[key_end:]
+            )
         if kind == WELCOME:
-            return content
+            return payload
     except struct.error:
         pass
     raise ClusterError("the log's socket has received bytes that are not a message")

@@ -19,7 +19,7 @@ class ProcessorOptions(NamedTuple):
     """Empty unless set explicitly: the default address is reserved for Kafka processors."""
 
     @classmethod
-    def of(cls, settings: "Settings") -> "ProcessorOptions":
+    def from_settings(cls, settings: "Settings") -> "ProcessorOptions":
         """Build the options. Closed calls live on disk here, so by default they are retained until archived."""
         retention_ms = settings.retention_ms if "retention_ms" in settings.model_fields_set else UNTIL_ARCHIVED_MS
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
@@ -30,10 +30,10 @@ class ProcessorOptions(NamedTuple):
             settings.topic_prefix, parameters, settings.watchdog_grace_ms if settings.watchdog else None, address
         )
 
-    def to_text(self) -> str:
+    def to_json(self) -> str:
         return json.dumps(self)
 
     @classmethod
-    def of_text(cls, text: str) -> "ProcessorOptions":
-        prefix, parameters, grace_ms, *more = json.loads(text)
-        return cls(prefix, Parameters(*parameters), grace_ms, *more)
+    def from_json(cls, text: str) -> "ProcessorOptions":
+        prefix, parameters, grace_ms, *optional_fields = json.loads(text)
+        return cls(prefix, Parameters(*parameters), grace_ms, *optional_fields)

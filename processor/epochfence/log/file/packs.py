@@ -16,142 +16,153 @@ from typing import NamedTuple
 Row = tuple[int, int, bytes, bytes]
 """offset, timestamp_ms, key, value."""
 
-_HEAD = struct.Struct("<qqii?")
+_RECORD_HEADER = struct.Struct("<qqii?")
 """Offset delta, timestamp delta, key length, value length (-1 for null), and whether a back-reference follows."""
-_LOAN = struct.Struct("<BqIII")
-_LEVEL = 1
+_BACKREF = struct.Struct("<BqIII")
+_COMPRESSION_LEVEL = 1
 """Packing delays the next transaction, and level 6 takes twice as long."""
-_LENDS_FROM_BYTES = 256
+_MIN_DEDUP_BYTES = 256
 _PROBE_BYTES = 32
-_MOST_TRIES = 32
+_MAX_CANDIDATES = 32
 
 
-class Loan(NamedTuple):
+class BackReference(NamedTuple):
     """Stands for `event[start : start + length]`, which was removed from a value at `insert_at`.
 
     The event is the record at `offset` of INPUT_TOPICS[topic_index], in the same partition.
     """
 
-    input: int
+    topic_index: int
     offset: int
     start: int
     length: int
-    at: int
+    insert_at: int
 
     def to_bytes(self) -> bytes:
-        return _LOAN.pack(*self)
+        return _BACKREF.pack(*self)
 
     @classmethod
-    def of_bytes(cls, data: bytes, at: int = 0) -> "Loan":
-        return cls(*_LOAN.unpack_from(data, at))
+    def from_bytes(cls, data: bytes, position: int = 0) -> "BackReference":
+        return cls(*_BACKREF.unpack_from(data, position))
 
-    def cut(self, value: bytes) -> bytes:
-        return value[: self.at] + value[self.at + self.length :]
+    def remove_from(self, value: bytes) -> bytes:
+        return value[: self.insert_at] + value[self.insert_at + self.length :]
 
-    def restored(self, rest: bytes, event: bytes) -> bytes:
-        return rest[: self.at] + event[self.start : self.start + self.length] + rest[self.at :]
+    def restore(self, stripped: bytes, event: bytes) -> bytes:
+        return stripped[: self.insert_at] + event[self.start : self.start + self.length] + stripped[self.insert_at :]
 
 
-def loans_of(decisions: Sequence[Row], inputs: Sequence[Sequence[Row]]) -> dict[int, Loan]:
+def find_backrefs(decisions: Sequence[Row], events_by_topic: Sequence[Sequence[Row]]) -> dict[int, BackReference]:
     """Find the bytes that decisions repeat from events with the same key. Return back-references by decision offset.
 
     The middle of a large event is probably payload. Search for a probe from there, then extend the match both ways.
     """
-    by_key: dict[bytes, dict[int, bytes]] = {}
+    decisions_by_key: dict[bytes, dict[int, bytes]] = {}
     for offset, _, key, value in decisions:
-        if value and len(value) >= _LENDS_FROM_BYTES:
-            by_key.setdefault(key, {})[offset] = value
-    loans: dict[int, Loan] = {}
-    for input, rows in enumerate(inputs):
+        if value and len(value) >= _MIN_DEDUP_BYTES:
+            decisions_by_key.setdefault(key, {})[offset] = value
+    backrefs: dict[int, BackReference] = {}
+    for topic_index, rows in enumerate(events_by_topic):
         for offset, _, key, event in rows:
-            if not event or len(event) < _LENDS_FROM_BYTES or key not in by_key:
+            if not event or len(event) < _MIN_DEDUP_BYTES or key not in decisions_by_key:
                 continue
             middle = len(event) // 2
-            waiting = by_key[key]
+            candidates = decisions_by_key[key]
             probe = event[middle : middle + _PROBE_BYTES]
-            for borrower in list(islice(waiting, _MOST_TRIES)):
-                value = waiting[borrower]
+            for decision_offset in list(islice(candidates, _MAX_CANDIDATES)):
+                value = candidates[decision_offset]
                 probe_at = value.find(probe)
                 if probe_at < 0:
                     continue
-                before = _equal_bytes(event[:middle][::-1], value[:probe_at][::-1])
-                length = before + _equal_bytes(event[middle:], value[probe_at:])
+                matched_before = _common_prefix_length(event[:middle][::-1], value[:probe_at][::-1])
+                length = matched_before + _common_prefix_length(event[middle:], value[probe_at:])
                 # A match under a quarter of the event is not its payload, and another event may match better.
                 if 4 * length >= len(event):
-                    loans[borrower] = Loan(input, offset, middle - before, length, probe_at - before)
-                    del waiting[borrower]
-    return loans
+                    backrefs[decision_offset] = BackReference(
+                        topic_index, offset, middle - matched_before, length, probe_at - matched_before
+                    )
+                    del candidates[decision_offset]
+    return backrefs
 
 
-def _equal_bytes(one: bytes, other: bytes) -> int:
-    length = min(len(one), len(other))
+def _common_prefix_length(left: bytes, right: bytes) -> int:
+    length = min(len(left), len(right))
     # The highest set bit of the XOR lies in the first differing byte.
-    differing = int.from_bytes(one[:length], "big") ^ int.from_bytes(other[:length], "big")
+    differing = int.from_bytes(left[:length], "big") ^ int.from_bytes(right[:length], "big")
     return length - (differing.bit_length() + 7) // 8
 
 
-def packed(rows: Iterable[Row], loans: dict[int, Loan]) -> bytes:
+def encode_pack(rows: Iterable[Row], backrefs: dict[int, BackReference]) -> bytes:
     parts: list[bytes] = []
     last_offset = last_ms = 0
-    for offset, timestamp_ms, key, whole in rows:
-        loan = loans.get(offset)
-        value = whole if loan is None else loan.cut(whole)
-        head = _HEAD.pack(offset - last_offset, timestamp_ms - last_ms, _length(key), _length(value), loan is not None)
-        parts += (head, b"" if loan is None else loan.to_bytes(), key or b"", value or b"")
+    for offset, timestamp_ms, key, full_value in rows:
+        backref = backrefs.get(offset)
+        value = full_value if backref is None else backref.remove_from(full_value)
+        header = _RECORD_HEADER.pack(
+            offset - last_offset,
+            timestamp_ms - last_ms,
+            _nullable_length(key),
+            _nullable_length(value),
+            backref is not None,
+        )
+        parts += (header, b"" if backref is None else backref.to_bytes(), key or b"", value or b"")
         last_offset = offset
         last_ms = timestamp_ms
-    return zlib.compress(b"".join(parts), _LEVEL)
+    return zlib.compress(b"".join(parts), _COMPRESSION_LEVEL)
 
 
-def _length(data: bytes | None) -> int:
+def _nullable_length(data: bytes | None) -> int:
     if data is None:
         return -1
     return len(data)
 
 
-def inflated(data: bytes) -> bytes:
+def decompress(data: bytes) -> bytes:
     return zlib.decompress(data)
 
 
-def unpacked(
-    plain: bytes, event_of: Callable[[Loan], bytes], keys: Container[bytes] | None = None, only: int | None = None
+def decode_pack(
+    data: bytes,
+    read_event: Callable[[BackReference], bytes],
+    keys: Container[bytes] | None = None,
+    only_offset: int | None = None,
 ) -> Iterator[Row]:
     """Yield the records of a decompressed pack, optionally only those with one of `keys` or at `only_offset`.
 
     `read_event` returns the value of the event that a back-reference points to.
     """
-    at = offset = timestamp_ms = 0
-    while at < len(plain):
-        step, step_ms, key_bytes, value_bytes, has_loan = _HEAD.unpack_from(plain, at)
-        offset = offset + step
-        timestamp_ms = timestamp_ms + step_ms
-        at = at + _HEAD.size
-        loan_at = at
-        start = at + _LOAN.size if has_loan else at
-        middle = start + key_bytes if key_bytes > 0 else start
-        at = middle + value_bytes if value_bytes > 0 else middle
-        if only is not None and offset != only:
-            if offset > only:
+    position = offset = timestamp_ms = 0
+    while position < len(data):
+        offset_delta, time_delta_ms, key_length, value_length, has_backref = _RECORD_HEADER.unpack_from(data, position)
+        offset = offset + offset_delta
+        timestamp_ms = timestamp_ms + time_delta_ms
+        position = position + _RECORD_HEADER.size
+        backref_start = position
+        key_start = position + _BACKREF.size if has_backref else position
+        value_start = key_start + key_length if key_length > 0 else key_start
+        position = value_start + value_length if value_length > 0 else value_start
+        if only_offset is not None and offset != only_offset:
+            if offset > only_offset:
                 return
             continue
-        key = plain[start:middle]
+        key = data[key_start:value_start]
         if keys is not None and key not in keys:
             continue
-        value = plain[middle:at]
-        if has_loan:
-            loan = Loan.of_bytes(plain, loan_at)
-            value = loan.restored(value, event_of(loan))
-        yield offset, timestamp_ms, None if key_bytes < 0 else key, None if value_bytes < 0 else value  # type: ignore[misc]
+        value = data[value_start:position]
+        if has_backref:
+            backref = BackReference.from_bytes(data, backref_start)
+            value = backref.restore(value, read_event(backref))
+        yield offset, timestamp_ms, None if key_length < 0 else key, None if value_length < 0 else value  # type: ignore[misc]
 
 
-def marks_of(keys: Iterable[bytes | None]) -> set[int]:
+def hash_keys(keys: Iterable[bytes | None]) -> set[int]:
     """Return the keys' CRC-32 values. They are stored next to a pack, so that a search by key can skip it."""
     return {zlib.crc32(key or b"") for key in keys}
 
 
-def marks_to_bytes(marks: set[int]) -> bytes:
-    return struct.pack(f"<{len(marks)}I", *sorted(marks))
+def encode_key_hashes(key_hashes: set[int]) -> bytes:
+    return struct.pack(f"<{len(key_hashes)}I", *sorted(key_hashes))
 
 
-def has_any(stored: bytes, marks: set[int]) -> bool:
-    return not marks.isdisjoint(struct.unpack_from(f"<{len(stored) // 4}I", stored))
+def may_contain_keys(stored: bytes, key_hashes: set[int]) -> bool:
+    return not key_hashes.isdisjoint(struct.unpack_from(f"<{len(stored) // 4}I", stored))

@@ -13,96 +13,96 @@ from hashlib import sha256
 from pathlib import Path
 
 from epochfence.errors import UsageError
-from epochfence.log.file.file_system_checks import unreachable
+from epochfence.log.file.file_system_checks import unreachable_path_error
 from epochfence.text.input import at_home
 
 SCHEME = "file:"
-_DESCRIPTORS = Path("/proc/self/fd")
-_SOCKET_PATH_BYTES = 100
+_PROC_FD_DIRECTORY = Path("/proc/self/fd")
+_MAX_SOCKET_PATH_BYTES = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux."""
-_NAME_BYTES = 24
+_MAX_NAME_BYTES = 24
 
 
-def is_file(address: str) -> bool:
+def is_file_address(address: str) -> bool:
     return address.startswith(SCHEME)
 
 
-def address_of(path: Path) -> str:
+def to_file_address(path: Path) -> str:
     return f"{SCHEME}{path}"
 
 
-def path_of(address: str) -> Path:
+def resolve_log_path(address: str) -> Path:
     """Convert an address such as `file:agent.epochfence` to an absolute path. Raises UsageError if it is unusable.
 
     Symlinks are resolved, so that all names of a file share one lock.
     """
-    named = ""
-    if is_file(address):
-        named = address.removeprefix(SCHEME).removeprefix("//")
-    if not named or "\0" in named:
+    raw_path = ""
+    if is_file_address(address):
+        raw_path = address.removeprefix(SCHEME).removeprefix("//")
+    if not raw_path or "\0" in raw_path:
         raise UsageError(f"{address!r} names no file: write {SCHEME}agent.epochfence")
-    path = at_home(Path(named))
+    path = at_home(Path(raw_path))
     try:
         path = path.resolve()
-        is_folder = path.is_dir()
+        is_directory = path.is_dir()
     except PermissionError:
-        raise unreachable(path) from None
+        raise unreachable_path_error(path) from None
     except (OSError, RuntimeError) as error:
         raise UsageError(f"{path}: {error}") from None
-    if is_folder:
+    if is_directory:
         raise UsageError(f"{path} is a folder: name a file in it, as {SCHEME}{path / 'agent.epochfence'}")
     return path
 
 
-def data_folder() -> Path:
+def get_data_directory() -> Path:
     data_home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
     return at_home(Path(data_home)) / "epochfence"
 
 
-def default_path() -> Path:
+def default_log_path() -> Path:
     """Return the file to use when no log is configured and no local broker is running."""
-    return data_folder() / "agent.epochfence"
+    return get_data_directory() / "agent.epochfence"
 
 
-def is_same_file(path: Path, opened: int) -> bool:
+def is_same_file(path: Path, descriptor: int) -> bool:
     """Whether the open descriptor still belongs to the file at `path`."""
     try:
-        there = path.stat()
+        path_stat = path.stat()
     except OSError:
         return False
-    here = os.fstat(opened)
-    return (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino)
+    descriptor_stat = os.fstat(descriptor)
+    return (path_stat.st_dev, path_stat.st_ino) == (descriptor_stat.st_dev, descriptor_stat.st_ino)
 
 
 def socket_path(path: Path) -> Path:
     """Return the socket path for the log at `path`. A long file name is replaced by its hash."""
     name = os.fsencode(path.name)
-    if len(name) <= _NAME_BYTES:
+    if len(name) <= _MAX_NAME_BYTES:
         return path.with_name(f"{path.name}-socket")
     return path.with_name(f"{sha256(name).hexdigest()[:16]}-socket")
 
 
-def reach(path: Path, use: Callable[[str], None]) -> None:
+def call_with_socket_path(path: Path, operation: Callable[[str], None]) -> None:
     """Call `operation` (bind or connect) with the socket path for the log at `path`.
 
     A path over the length limit is shortened through /proc/self/fd or a temporary symlink.
     """
-    full = socket_path(path)
-    if len(os.fsencode(full)) <= _SOCKET_PATH_BYTES:
-        use(str(full))
+    full_path = socket_path(path)
+    if len(os.fsencode(full_path)) <= _MAX_SOCKET_PATH_BYTES:
+        operation(str(full_path))
         return
-    if sys.platform == "linux" and _DESCRIPTORS.is_dir():
-        folder = os.open(full.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    if sys.platform == "linux" and _PROC_FD_DIRECTORY.is_dir():
+        directory_fd = os.open(full_path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            use(str(_DESCRIPTORS / str(folder) / full.name))
+            operation(str(_PROC_FD_DIRECTORY / str(directory_fd) / full_path.name))
         finally:
-            os.close(folder)
+            os.close(directory_fd)
         return
-    is_long = len(os.fsencode(tempfile.gettempdir())) > _SOCKET_PATH_BYTES // 2
-    with tempfile.TemporaryDirectory(prefix="ef-", dir="/tmp" if is_long else None) as short:
-        link = Path(short) / "s"
-        link.symlink_to(full.parent)
-        use(str(link / full.name))
+    is_tmpdir_too_long = len(os.fsencode(tempfile.gettempdir())) > _MAX_SOCKET_PATH_BYTES // 2
+    with tempfile.TemporaryDirectory(prefix="ef-", dir="/tmp" if is_tmpdir_too_long else None) as temp_directory:
+        link = Path(temp_directory) / "s"
+        link.symlink_to(full_path.parent)
+        operation(str(link / full_path.name))
 
 
 def open_socket() -> socket.socket:

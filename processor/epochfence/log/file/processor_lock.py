@@ -7,9 +7,9 @@ from pathlib import Path
 from epochfence.log.file.paths import is_same_file
 from epochfence.system.locks import try_lock
 
-LOCK_ENDING = "-lock"
+LOCK_SUFFIX = "-lock"
 
-_ours: "weakref.WeakSet[ProcessorLock]" = weakref.WeakSet()
+_held_locks: "weakref.WeakSet[ProcessorLock]" = weakref.WeakSet()
 
 
 class ProcessorLock:
@@ -22,26 +22,26 @@ class ProcessorLock:
     def __init__(self, path: Path, descriptor: int) -> None:
         self._path = _lock_path(path)
         self.descriptor = descriptor
-        _ours.add(self)
+        _held_locks.add(self)
 
     @classmethod
-    def take(cls, path: Path) -> "ProcessorLock | None":
+    def try_acquire(cls, path: Path) -> "ProcessorLock | None":
         """Return the lock, or None if another process holds it. Raises OSError if the file cannot be created."""
         while True:
             descriptor = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                is_ours = try_lock(descriptor)
+                acquired = try_lock(descriptor)
             except BaseException:
                 os.close(descriptor)
                 raise
-            if not is_ours:
+            if not acquired:
                 os.close(descriptor)
                 return None
             if is_same_file(_lock_path(path), descriptor):
                 return cls(path, descriptor)
             os.close(descriptor)  # its last owner has just deleted the file
 
-    def hand_over(self) -> None:
+    def close_descriptor(self) -> None:
         """Close this process's descriptor. Any other process that shares it keeps the lock."""
         descriptor = self.descriptor
         self.descriptor = -1
@@ -54,16 +54,16 @@ class ProcessorLock:
             if is_same_file(self._path, self.descriptor):
                 # Unlink while still locked, so that whoever locks this inode next sees that it is stale.
                 self._path.unlink(missing_ok=True)
-            self.hand_over()
+            self.close_descriptor()
 
 
 def _lock_path(path: Path) -> Path:
-    return path.with_name(f"{path.name}{LOCK_ENDING}")
+    return path.with_name(f"{path.name}{LOCK_SUFFIX}")
 
 
-def _let_go_in_child() -> None:
-    for lock in list(_ours):
-        lock.hand_over()
+def _close_inherited_locks() -> None:
+    for lock in list(_held_locks):
+        lock.close_descriptor()
 
 
-os.register_at_fork(after_in_child=_let_go_in_child)
+os.register_at_fork(after_in_child=_close_inherited_locks)

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from epochfence.errors import LogError
 from epochfence.log.file import packs
-from epochfence.log.file.packs import Loan, Row
-from epochfence.log.file.sqlite_fork_lock import sqlite_use
+from epochfence.log.file.packs import BackReference, Row
+from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -33,17 +33,17 @@ PACKS_FORMAT = 2
 """The first format with packs."""
 PACK_BYTES = 128 << 10
 """The minimum total size of the decisions in a batch."""
-ALL = 1 << 62
-_MOST_RECORDS = 5_000
-_MOST_BYTES = 4 << 20
+MAX_OFFSET = 1 << 62
+_MAX_READ_RECORDS = 5_000
+_MAX_READ_BYTES = 4 << 20
 """Keeps read transactions short, because the WAL grows while one is open."""
-_PACKS_HELD = 6
-_GLANCES = 3
-_PACKS_SKIPPED = 32
+_PACK_CACHE_SIZE = 6
+_POINT_READS_BEFORE_CACHING = 3
+_SKIP_BATCH_SIZE = 32
 """Packs that a search checks per transaction. One transaction per pack would cost more than the search itself."""
-_OFFSET = itemgetter(0)
+_ROW_OFFSET = itemgetter(0)
 
-InputEnds = Callable[[bytes], Sequence[int] | None]
+InputOffsetsParser = Callable[[bytes], Sequence[int] | None]
 """Returns each input topic's next offset if an encoded decision has a checkpoint (ends a transaction), else None."""
 
 
@@ -52,10 +52,10 @@ class _Pack(NamedTuple):
 
     start: int
     end: int
-    marks: bytes
+    key_hashes: bytes
 
 
-class Records:
+class RecordStore:
     """Uniform access to loose and packed records. Writes need an open transaction.
 
     Raises sqlite3 errors, including DatabaseError for a corrupt pack.
@@ -64,31 +64,33 @@ class Records:
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
         self._has_packs = False
-        self._held: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACKS_HELD)
+        self._pack_cache: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACK_CACHE_SIZE)
         """An LRU cache of decoded packs, which are immutable."""
-        self._glanced: deque[tuple[str, int, int]] = deque(maxlen=_GLANCES * _PACKS_HELD)
+        self._recent_point_reads: deque[tuple[str, int, int]] = deque(
+            maxlen=_POINT_READS_BEFORE_CACHING * _PACK_CACHE_SIZE
+        )
         """(topic, partition, pack end) of recent single-record reads, to detect packs worth caching."""
 
     @contextmanager
-    def one_moment(self) -> Iterator[None]:
+    def read_transaction(self) -> Iterator[None]:
         """Read from one snapshot, since the processor may pack a record between two statements."""
-        with sqlite_use:
-            is_ours = not self._db.in_transaction
-            if is_ours:
+        with sqlite_fork_guard:
+            owns_transaction = not self._db.in_transaction
+            if owns_transaction:
                 self._db.execute("BEGIN")
             try:
                 if not self._has_packs:
                     self._has_packs = self._db.execute("PRAGMA user_version").fetchone()[0] >= PACKS_FORMAT
                 yield
             finally:
-                if is_ours and self._db.in_transaction:
+                if owns_transaction and self._db.in_transaction:
                     self._db.execute("COMMIT")
 
     @property
     def has_packs(self) -> bool:
         """Whether the file has format 2 or later. Only True is cached, as another process may upgrade the file."""
         if not self._has_packs:
-            with self.one_moment():
+            with self.read_transaction():
                 pass
         return self._has_packs
 
@@ -97,305 +99,339 @@ class Records:
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def end(self, topic: str, number: int) -> int:
+    def end_offset(self, topic: str, partition: int) -> int:
         """Return the offset after the newest record."""
-        with self.one_moment():
-            loose = self._db.execute(f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{number}"').fetchone()[0]
-            return max(int(loose), self._packed_to(topic, number))
+        with self.read_transaction():
+            loose_end = self._db.execute(f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{partition}"').fetchone()[
+                0
+            ]
+            return max(int(loose_end), self._packed_end_offset(topic, partition))
 
-    def begin(self, topic: str, number: int) -> int:
+    def start_offset(self, topic: str, partition: int) -> int:
         """Return the first offset that is not archived."""
-        with self.one_moment():
-            noted = self._db.execute("SELECT value FROM about WHERE name = ?", (_begin_note(topic, number),)).fetchall()
-            if not noted:
+        with self.read_transaction():
+            stored = self._db.execute(
+                "SELECT value FROM about WHERE name = ?", (_start_offset_key(topic, partition),)
+            ).fetchall()
+            if not stored:
                 return 0
-            return int(noted[0][0])
+            return int(stored[0][0])
 
-    def _packed_to(self, topic: str, number: int) -> int:
+    def _packed_end_offset(self, topic: str, partition: int) -> int:
         if not self._is_packed(topic):
             return 0
-        end = self._db.execute(f'SELECT max("end") FROM "{topic}-{number}-packs"').fetchone()[0]
+        end = self._db.execute(f'SELECT max("end") FROM "{topic}-{partition}-packs"').fetchone()[0]
         if end is None:
-            return self.begin(topic, number)
+            return self.start_offset(topic, partition)
         return int(end)
 
-    def rows(
+    def read_rows(
         self,
         topic: str,
-        number: int,
+        partition: int,
         start: int,
         end: int,
         keys: Collection[bytes] | None = None,
-        parts: Collection[bytes] | None = None,
+        substrings: Collection[bytes] | None = None,
         *,
-        whole: bool = False,
+        fail_if_archived: bool = False,
     ) -> Iterator[Row]:
         """Yield the records in [start, end), optionally filtered by `keys` or by `substrings` of the value.
 
         With `fail_if_archived`, raise LogError if any part of the range is archived.
         """
-        wanted = _SearchCondition(keys, parts)
+        condition = _SearchCondition(keys, substrings)
         while start < end:
-            with self.one_moment():
-                if whole and start < self.begin(topic, number):
-                    raise archived_meanwhile(topic, number, start)
-                pack = self._pack_after(topic, number, start)
+            with self.read_transaction():
+                if fail_if_archived and start < self.start_offset(topic, partition):
+                    raise already_archived_error(topic, partition, start)
+                pack = self._find_pack(topic, partition, start)
                 if pack is None or start < pack.start:
-                    in_range, start = self._loose(topic, number, start, min(end, pack.start if pack else ALL), wanted)
+                    in_range, start = self._read_loose(
+                        topic, partition, start, min(end, pack.start if pack else MAX_OFFSET), condition
+                    )
                 else:
-                    pack, may_have = self._skip_from(topic, number, pack, end, wanted)
-                    only = start if end == start + 1 else None
-                    rows = self._in_pack(topic, number, pack, wanted.keys, only) if may_have else []
-                    in_range = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
+                    pack, may_match = self._skip_to_candidate(topic, partition, pack, end, condition)
+                    only_offset = start if end == start + 1 else None
+                    rows = self._read_pack(topic, partition, pack, condition.keys, only_offset) if may_match else []
+                    in_range = rows[bisect_left(rows, start, key=_ROW_OFFSET) : bisect_left(rows, end, key=_ROW_OFFSET)]
                     start = pack.end
-            if keys is None and parts is None:
+            if keys is None and substrings is None:
                 yield from in_range
             else:
-                yield from filter(wanted.takes, in_range)
+                yield from filter(condition.matches, in_range)
 
-    def newest_first(self, topic: str, number: int, key: bytes, end: int) -> Iterator[Row]:
+    def read_newest_first(self, topic: str, partition: int, key: bytes, end: int) -> Iterator[Row]:
         """Yield the records with this key before offset `end`, newest first."""
-        end = min(end, self.end(topic, number))
+        end = min(end, self.end_offset(topic, partition))
         step = 1_000
         while end > 0:
             start = max(0, end - step)
-            yield from reversed(list(self.rows(topic, number, start, end, [key])))
+            yield from reversed(list(self.read_rows(topic, partition, start, end, [key])))
             end = start
             step = 2 * step
 
-    def value_at(self, topic: str, number: int, offset: int) -> bytes | None:
+    def read_value(self, topic: str, partition: int, offset: int) -> bytes | None:
         """Return one record's value, or None. Tries the loose table first, the usual case on this hot path."""
-        with sqlite_use:
-            loose = self._db.execute(f'SELECT * FROM "{topic}-{number}" WHERE "offset" = ?', (offset,)).fetchall()
-        return next((row[3] for row in loose or self.rows(topic, number, offset, offset + 1)), None)
+        with sqlite_fork_guard:
+            loose = self._db.execute(f'SELECT * FROM "{topic}-{partition}" WHERE "offset" = ?', (offset,)).fetchall()
+        return next((row[3] for row in loose or self.read_rows(topic, partition, offset, offset + 1)), None)
 
-    def event_of(self, number: int, loan: Loan) -> bytes:
-        topic = INPUT_TOPICS[loan.input]
-        value = self.value_at(topic, number, loan.offset)
-        if value is None or len(value) < loan.start + loan.length:
-            raise sqlite3.DatabaseError(f"{topic}[{number}]@{loan.offset} is missing, and has the body of another row")
+    def read_referenced_event(self, partition: int, backref: BackReference) -> bytes:
+        topic = INPUT_TOPICS[backref.topic_index]
+        value = self.read_value(topic, partition, backref.offset)
+        if value is None or len(value) < backref.start + backref.length:
+            raise sqlite3.DatabaseError(
+                f"{topic}[{partition}]@{backref.offset} is missing, and has the body of another row"
+            )
         return value
 
-    def since(self, topic: str, number: int, timestamp_ms: int) -> int:
+    def find_offset_by_time(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the first offset at or after this timestamp, or the end offset if there is none."""
-        with self.one_moment():
+        with self.read_transaction():
             column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
-            loose = f'SELECT "offset" FROM "{topic}-{number}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
-            offsets = [offset for (offset,) in self._db.execute(loose, (self.begin(topic, number), timestamp_ms))]
+            loose_sql = (
+                f'SELECT "offset" FROM "{topic}-{partition}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
+            )
+            offsets = [
+                offset for (offset,) in self._db.execute(loose_sql, (self.start_offset(topic, partition), timestamp_ms))
+            ]
             if self._is_packed(topic):
-                first = f'SELECT start, "end" FROM "{topic}-{number}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
-                for start, end in self._db.execute(first, (timestamp_ms,)).fetchall():
-                    offsets += (row[0] for row in self.rows(topic, number, start, end) if row[1] >= timestamp_ms)
+                pack_sql = (
+                    f'SELECT start, "end" FROM "{topic}-{partition}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
+                )
+                for start, end in self._db.execute(pack_sql, (timestamp_ms,)).fetchall():
+                    offsets += (
+                        row[0] for row in self.read_rows(topic, partition, start, end) if row[1] >= timestamp_ms
+                    )
             if offsets:
                 return int(min(offsets))
-            return self.end(topic, number)
+            return self.end_offset(topic, partition)
 
-    def _loose(
-        self, topic: str, number: int, start: int, end: int, wanted: "_SearchCondition"
+    def _read_loose(
+        self, topic: str, partition: int, start: int, end: int, condition: "_SearchCondition"
     ) -> tuple[list[Row], int]:
         """Return a bounded number of loose records, and the offset to continue from."""
-        statement = f'SELECT * FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ? {wanted.sql} ORDER BY 1'
+        statement = (
+            f'SELECT * FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ? {condition.sql} ORDER BY 1'
+        )
         rows = []
         size = 0
-        cursor = self._db.execute(statement, (start, end, *wanted.values))
+        cursor = self._db.execute(statement, (start, end, *condition.parameters))
         for row in cursor:
             rows.append(row)
             size += len(row[3] or b"")
-            if len(rows) >= _MOST_RECORDS or size >= _MOST_BYTES:
+            if len(rows) >= _MAX_READ_RECORDS or size >= _MAX_READ_BYTES:
                 end = row[0] + 1
                 break
         cursor.close()
         return rows, end
 
-    def _pack_after(self, topic: str, number: int, offset: int) -> _Pack | None:
+    def _find_pack(self, topic: str, partition: int, offset: int) -> _Pack | None:
         """Return the pack that contains this offset, or else the next one."""
         if not self._is_packed(topic):
             return None
-        statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT 1'
+        statement = f'SELECT start, "end", marks FROM "{topic}-{partition}-packs" WHERE "end" > ? ORDER BY 2 LIMIT 1'
         return next(map(_Pack._make, self._db.execute(statement, (offset,)).fetchall()), None)
 
-    def _skip_from(
-        self, topic: str, number: int, pack: _Pack, end: int, wanted: "_SearchCondition"
+    def _skip_to_candidate(
+        self, topic: str, partition: int, pack: _Pack, end: int, condition: "_SearchCondition"
     ) -> tuple[_Pack, bool]:
         """Scan forward from `pack`. Return (first pack that may match, True) or (last pack checked, False)."""
-        if self._may_have(topic, number, pack, wanted):
+        if self._may_match(topic, partition, pack, condition):
             return pack, True
-        statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT ?'
-        for after in map(_Pack._make, self._db.execute(statement, (pack.end, _PACKS_SKIPPED)).fetchall()):
-            if after.start != pack.end or after.start >= end:
+        statement = f'SELECT start, "end", marks FROM "{topic}-{partition}-packs" WHERE "end" > ? ORDER BY 2 LIMIT ?'
+        for next_pack in map(_Pack._make, self._db.execute(statement, (pack.end, _SKIP_BATCH_SIZE)).fetchall()):
+            if next_pack.start != pack.end or next_pack.start >= end:
                 break
-            pack = after
-            if self._may_have(topic, number, pack, wanted):
+            pack = next_pack
+            if self._may_match(topic, partition, pack, condition):
                 return pack, True
         return pack, False
 
-    def _may_have(self, topic: str, number: int, pack: _Pack, wanted: "_SearchCondition") -> bool:
-        if wanted.marks is not None:
-            return packs.has_any(pack.marks, wanted.marks)
+    def _may_match(self, topic: str, partition: int, pack: _Pack, condition: "_SearchCondition") -> bool:
+        if condition.key_hashes is not None:
+            return packs.may_contain_keys(pack.key_hashes, condition.key_hashes)
         # A decision's matching bytes may have been replaced by a back-reference.
-        if wanted.parts is None or topic == "decisions":
+        if condition.substrings is None or topic == "decisions":
             return True
-        plain = self._plain(topic, number, pack)
-        return any(part in plain for part in wanted.parts)
+        data = self._read_pack_data(topic, partition, pack)
+        return any(substring in data for substring in condition.substrings)
 
-    def _plain(self, topic: str, number: int, pack: _Pack) -> bytes:
-        statement = f'SELECT data FROM "{topic}-{number}-packs" WHERE "end" = ?'
+    def _read_pack_data(self, topic: str, partition: int, pack: _Pack) -> bytes:
+        statement = f'SELECT data FROM "{topic}-{partition}-packs" WHERE "end" = ?'
         try:
-            return packs.inflated(self._db.execute(statement, (pack.end,)).fetchone()[0])
+            return packs.decompress(self._db.execute(statement, (pack.end,)).fetchone()[0])
         except (zlib.error, TypeError):
-            raise _damaged(topic, number, pack) from None
+            raise _corrupt_pack_error(topic, partition, pack) from None
 
-    def _in_pack(
-        self, topic: str, number: int, pack: _Pack, keys: set[bytes] | None = None, only: int | None = None
+    def _read_pack(
+        self, topic: str, partition: int, pack: _Pack, keys: set[bytes] | None = None, only_offset: int | None = None
     ) -> list[Row]:
         """Return a pack's records. `keys` and `only_offset` are hints to decode less; callers must still filter."""
-        rows = self._held.pop((topic, number, pack), None)
+        rows = self._pack_cache.pop((topic, partition, pack), None)
         if rows is None:
-            if only is not None:
-                self._glanced.append((topic, number, pack.end))
-                if self._glanced.count(self._glanced[-1]) > _GLANCES:
-                    only = None
-            is_part = keys is not None or only is not None
-            lender: Callable[[Loan], bytes]
-            lender = partial(self.event_of, number) if is_part else self._lender(number)
+            if only_offset is not None:
+                self._recent_point_reads.append((topic, partition, pack.end))
+                if self._recent_point_reads.count(self._recent_point_reads[-1]) > _POINT_READS_BEFORE_CACHING:
+                    only_offset = None
+            is_partial = keys is not None or only_offset is not None
+            read_event: Callable[[BackReference], bytes]
+            read_event = (
+                partial(self.read_referenced_event, partition) if is_partial else self._make_event_reader(partition)
+            )
             try:
-                rows = list(packs.unpacked(self._plain(topic, number, pack), lender, keys, only))
+                rows = list(
+                    packs.decode_pack(self._read_pack_data(topic, partition, pack), read_event, keys, only_offset)
+                )
             except (struct.error, IndexError):
-                raise _damaged(topic, number, pack) from None
-            if is_part:
+                raise _corrupt_pack_error(topic, partition, pack) from None
+            if is_partial:
                 return rows
-        self._held[topic, number, pack] = rows
+        self._pack_cache[topic, partition, pack] = rows
         return rows
 
-    def _lender(self, number: int) -> Callable[[Loan], bytes]:
+    def _make_event_reader(self, partition: int) -> Callable[[BackReference], bytes]:
         """Return a back-reference resolver for one batch, which decodes each event pack only once."""
-        values: dict[int, dict[int, bytes]] = {}
+        events_by_topic: dict[int, dict[int, bytes]] = {}
 
-        def event_of(loan: Loan) -> bytes:
-            if loan.input not in values:
-                topic = INPUT_TOPICS[loan.input]
-                pack = self._pack_after(topic, number, loan.offset)
-                rows = [] if pack is None else self._in_pack(topic, number, pack)
-                values[loan.input] = {row[0]: row[3] for row in rows}
-            return values[loan.input].get(loan.offset) or self.event_of(number, loan)
+        def read_event(backref: BackReference) -> bytes:
+            if backref.topic_index not in events_by_topic:
+                topic = INPUT_TOPICS[backref.topic_index]
+                pack = self._find_pack(topic, partition, backref.offset)
+                rows = [] if pack is None else self._read_pack(topic, partition, pack)
+                events_by_topic[backref.topic_index] = {row[0]: row[3] for row in rows}
+            return events_by_topic[backref.topic_index].get(backref.offset) or self.read_referenced_event(
+                partition, backref
+            )
 
-        return event_of
+        return read_event
 
     # ---- packing ----------------------------------------------------------------------------------------------------
 
-    def create_packs(self, number: int) -> None:
+    def create_pack_tables(self, partition: int) -> None:
         """Create the tables. `round` is the batch id (its decisions' end offset), and `marks` holds the key hashes."""
         for topic in PACKED_TOPICS:
             self._db.execute(
-                f'CREATE TABLE "{topic}-{number}-packs" ("end" INTEGER PRIMARY KEY, start INTEGER NOT NULL, '
+                f'CREATE TABLE "{topic}-{partition}-packs" ("end" INTEGER PRIMARY KEY, start INTEGER NOT NULL, '
                 "round INTEGER NOT NULL, newest_ms INTEGER NOT NULL, marks BLOB NOT NULL, data BLOB NOT NULL)"
             )
 
-    def pack(self, number: int, input_ends: InputEnds) -> bool:
+    def pack(self, partition: int, parse_input_offsets: InputOffsetsParser) -> bool:
         """Pack one batch of the oldest loose records. Return False if there are too few."""
-        with self.one_moment():
+        with self.read_transaction():
             if not self._has_packs:
                 return False
             decisions = []
             size = 0
             ends = None
-            loose = f'SELECT * FROM "decisions-{number}" WHERE "offset" >= ? ORDER BY 1'
-            cursor = self._db.execute(loose, (self._packed_to("decisions", number),))
+            statement = f'SELECT * FROM "decisions-{partition}" WHERE "offset" >= ? ORDER BY 1'
+            cursor = self._db.execute(statement, (self._packed_end_offset("decisions", partition),))
             for row in cursor:
                 decisions.append(row)
                 size += len(row[3] or b"")
-                if size >= PACK_BYTES and (ends := input_ends(row[3])) is not None:
+                if size >= PACK_BYTES and (ends := parse_input_offsets(row[3])) is not None:
                     break
             cursor.close()
             if ends is None:
                 return False
-            inputs = [
-                list(self.rows(topic, number, self._packed_to(topic, number), end))
+            events_by_topic = [
+                list(self.read_rows(topic, partition, self._packed_end_offset(topic, partition), end))
                 for topic, end in zip(INPUT_TOPICS, ends, strict=True)
             ]
-            self._write_round(number, decisions[-1][0] + 1, decisions, inputs)
+            self._write_batch(partition, decisions[-1][0] + 1, decisions, events_by_topic)
             return True
 
-    def _write_round(self, number: int, round: int, decisions: list[Row], inputs: list[list[Row]]) -> None:
+    def _write_batch(
+        self, partition: int, batch_id: int, decisions: list[Row], events_by_topic: list[list[Row]]
+    ) -> None:
         if decisions:
-            self._write_pack("decisions", number, round, decisions, packs.loans_of(decisions, inputs))
-        for topic, rows in zip(INPUT_TOPICS, inputs, strict=True):
+            self._write_pack(
+                "decisions", partition, batch_id, decisions, packs.find_backrefs(decisions, events_by_topic)
+            )
+        for topic, rows in zip(INPUT_TOPICS, events_by_topic, strict=True):
             if rows:
-                self._write_pack(topic, number, round, rows, {})
+                self._write_pack(topic, partition, batch_id, rows, {})
 
-    def _write_pack(self, topic: str, number: int, round: int, rows: list[Row], loans: dict[int, Loan]) -> None:
+    def _write_pack(
+        self, topic: str, partition: int, batch_id: int, rows: list[Row], backrefs: dict[int, BackReference]
+    ) -> None:
         start = rows[0][0]
         end = rows[-1][0] + 1
-        marks = packs.marks_to_bytes(packs.marks_of({row[2] for row in rows}))
+        key_hashes = packs.encode_key_hashes(packs.hash_keys({row[2] for row in rows}))
         self._db.execute(
-            f'INSERT INTO "{topic}-{number}-packs" VALUES (?, ?, ?, ?, ?, ?)',
-            (end, start, round, max(row[1] for row in rows), marks, packs.packed(rows, loans)),
+            f'INSERT INTO "{topic}-{partition}-packs" VALUES (?, ?, ?, ?, ?, ?)',
+            (end, start, batch_id, max(row[1] for row in rows), key_hashes, packs.encode_pack(rows, backrefs)),
         )
-        self._db.execute(f'DELETE FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ?', (start, end))
+        self._db.execute(f'DELETE FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ?', (start, end))
 
     # ---- archiving --------------------------------------------------------------------------------------------------
 
-    def drop(self, number: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
+    def drop_before(self, partition: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
         """Advance each topic's start offset to `ends[topic]`, deleting earlier records unless `is_needed`."""
         execute = self._db.execute
-        last_round = 0
+        last_batch_id = 0
         for topic, end in ends.items():
-            statement = f'SELECT round FROM "{topic}-{number}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
-            last_round = max([last_round, *(round for (round,) in execute(statement, (end,)))])
+            statement = f'SELECT round FROM "{topic}-{partition}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
+            last_batch_id = max([last_batch_id, *(batch_id for (batch_id,) in execute(statement, (end,)))])
         # Unpack every affected batch completely and repack the remainder, so that no back-reference dangles. Decisions
         # go first, while the events that they refer to still exist.
-        rest: dict[str, list[Row]] = {}
+        rows_to_repack: dict[str, list[Row]] = {}
         for topic in reversed(PACKED_TOPICS):
-            table = f'"{topic}-{number}-packs"'
-            begin = self.begin(topic, number)
-            unpacked_to = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_round,))
-            end = max(ends[topic], unpacked_to.fetchall()[0][0])
-            kept = [row for row in self.rows(topic, number, begin, ends[topic]) if is_needed(topic, row)]
-            rest[topic] = list(self.rows(topic, number, ends[topic], end))
-            execute(f"DELETE FROM {table} WHERE round <= ?", (last_round,))
-            execute(f'DELETE FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ?', (begin, end))
-            self._db.executemany(f'INSERT INTO "{topic}-{number}" VALUES (?, ?, ?, ?)', kept)
-            execute("INSERT OR REPLACE INTO about VALUES (?, ?)", (_begin_note(topic, number), str(ends[topic])))
-        self._write_round(number, last_round, rest["decisions"], [rest[topic] for topic in INPUT_TOPICS])
+            table = f'"{topic}-{partition}-packs"'
+            start = self.start_offset(topic, partition)
+            batch_end_cursor = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_batch_id,))
+            end = max(ends[topic], batch_end_cursor.fetchall()[0][0])
+            retained = [row for row in self.read_rows(topic, partition, start, ends[topic]) if is_needed(topic, row)]
+            rows_to_repack[topic] = list(self.read_rows(topic, partition, ends[topic], end))
+            execute(f"DELETE FROM {table} WHERE round <= ?", (last_batch_id,))
+            execute(f'DELETE FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ?', (start, end))
+            self._db.executemany(f'INSERT INTO "{topic}-{partition}" VALUES (?, ?, ?, ?)', retained)
+            execute(
+                "INSERT OR REPLACE INTO about VALUES (?, ?)", (_start_offset_key(topic, partition), str(ends[topic]))
+            )
+        self._write_batch(
+            partition, last_batch_id, rows_to_repack["decisions"], [rows_to_repack[topic] for topic in INPUT_TOPICS]
+        )
 
-    def roll_back(self) -> None:
+    def invalidate_caches(self) -> None:
         """Call after a rollback, which may have reverted a pack or a format upgrade."""
-        self._held.clear()
+        self._pack_cache.clear()
         self._has_packs = False
 
 
 class _SearchCondition:
     """A key or substring filter, in forms for both SQL and packs."""
 
-    _MOST_IN_SQL = 30_000
+    _MAX_SQL_PARAMETERS = 30_000
     """SQLite allows 32,766 parameters per statement."""
 
-    def __init__(self, keys: Collection[bytes] | None, parts: Collection[bytes] | None) -> None:
+    def __init__(self, keys: Collection[bytes] | None, substrings: Collection[bytes] | None) -> None:
         self.keys = None if keys is None else set(keys)
-        self.parts = parts
-        self.marks = None if keys is None else packs.marks_of(keys)
+        self.substrings = substrings
+        self.key_hashes = None if keys is None else packs.hash_keys(keys)
         self.sql = ""
-        self.values = list[bytes]()
-        if keys is not None and len(keys) <= self._MOST_IN_SQL:
+        self.parameters = list[bytes]()
+        if keys is not None and len(keys) <= self._MAX_SQL_PARAMETERS:
             self.sql = f'AND "key" IN ({", ".join("?" * len(keys))})'
-            self.values = list(keys)
-        elif parts:
-            self.sql = f"AND ({' OR '.join(['instr(value, ?)'] * len(parts))})"
-            self.values = list(parts)
+            self.parameters = list(keys)
+        elif substrings:
+            self.sql = f"AND ({' OR '.join(['instr(value, ?)'] * len(substrings))})"
+            self.parameters = list(substrings)
 
-    def takes(self, row: Row) -> bool:
+    def matches(self, row: Row) -> bool:
         if self.keys is not None:
             return row[2] in self.keys
-        return any(part in (row[3] or b"") for part in self.parts or ())
+        return any(substring in (row[3] or b"") for substring in self.substrings or ())
 
 
-def archived_meanwhile(topic: str, number: int, offset: int) -> LogError:
-    return LogError(f"{topic}[{number}]@{offset} is archived, and this program has not read it yet: start it again")
+def already_archived_error(topic: str, partition: int, offset: int) -> LogError:
+    return LogError(f"{topic}[{partition}]@{offset} is archived, and this program has not read it yet: start it again")
 
 
-def _begin_note(topic: str, number: int) -> str:
-    return f"begin of {topic}-{number}"
+def _start_offset_key(topic: str, partition: int) -> str:
+    return f"begin of {topic}-{partition}"
 
 
-def _damaged(topic: str, number: int, pack: _Pack) -> sqlite3.DatabaseError:
-    return sqlite3.DatabaseError(f"{topic}[{number}] cannot be read from offset {pack.start} to {pack.end - 1}")
+def _corrupt_pack_error(topic: str, partition: int, pack: _Pack) -> sqlite3.DatabaseError:
+    return sqlite3.DatabaseError(f"{topic}[{partition}] cannot be read from offset {pack.start} to {pack.end - 1}")

@@ -15,20 +15,20 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.file.file_system_checks import refuse_unfit
-from epochfence.log.file.messages import Messages, error_of
+from epochfence.log.file.file_system_checks import validate_log_path
+from epochfence.log.file.messages import MessageParser, rebuild_error
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import address_of, open_socket, reach
+from epochfence.log.file.paths import call_with_socket_path, open_socket, to_file_address
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.system.detached import read_report, start_module
 
-PROGRAM = "epochfence.engine.file"
+PROCESSOR_MODULE = "epochfence.engine.file"
 READY = "ready"
 REFUSED = "refused"
-_START_S = 60.0
-_ASK_AGAIN_S = 0.01
-_ANSWER_S = 2.0
-_STARTS = 3
+_START_TIMEOUT_S = 60.0
+_RETRY_DELAY_S = 0.01
+_RESPONSE_TIMEOUT_S = 2.0
+_MAX_START_ATTEMPTS = 3
 
 
 class _KilledError(ClusterError):
@@ -40,33 +40,33 @@ def start_processor(path: Path, options: ProcessorOptions) -> bool:
 
     If the processor rejects the log, its LogError, UsageError or ClusterError is re-raised here.
     """
-    refuse_unfit(path)
+    validate_log_path(path)
     try:
-        lock = ProcessorLock.take(path)
+        lock = ProcessorLock.try_acquire(path)
     except OSError as error:
         raise ClusterError(f"{path}: the lock file beside it cannot be created: {error.strerror}") from None
     if lock is None:
         return False
     try:
-        with _inheritable(lock) as descriptor:
-            report = _start(path, options, descriptor)
+        with _inheritable_descriptor(lock) as descriptor:
+            report = _spawn(path, options, descriptor)
     finally:
         # This leaves the processor as the only holder, or frees the lock if none started.
-        lock.hand_over()
-    last = report.strip().rpartition("\n")[2]
-    if last != READY:
-        word, _, rest = last.partition(" ")
-        code, _, why = rest.partition(" ")
-        if word == REFUSED and code.isdecimal():
-            raise error_of(int(code), why)
-        if not last:
-            raise _KilledError(f"the processor of {path} was killed while it started{_by_hand(path)}")
-        raise ClusterError(f"the processor of {path} could not start: {last}{_by_hand(path)}")
+        lock.close_descriptor()
+    last_line = report.strip().rpartition("\n")[2]
+    if last_line != READY:
+        status, _, rest = last_line.partition(" ")
+        exit_code, _, reason = rest.partition(" ")
+        if status == REFUSED and exit_code.isdecimal():
+            raise rebuild_error(int(exit_code), reason)
+        if not last_line:
+            raise _KilledError(f"the processor of {path} was killed while it started{_manual_start_hint(path)}")
+        raise ClusterError(f"the processor of {path} could not start: {last_line}{_manual_start_hint(path)}")
     return True
 
 
 @contextmanager
-def _inheritable(lock: ProcessorLock) -> Iterator[int]:
+def _inheritable_descriptor(lock: ProcessorLock) -> Iterator[int]:
     """Yield a lock descriptor for the child. gevent's Popen runs fork hooks that close the original, so dup it."""
     if "gevent.monkey" not in sys.modules:
         yield lock.descriptor
@@ -78,55 +78,57 @@ def _inheritable(lock: ProcessorLock) -> Iterator[int]:
         os.close(copy)
 
 
-def _by_hand(path: Path) -> str:
-    return f". `epochfence run --log {address_of(path)}` starts one by hand"
+def _manual_start_hint(path: Path) -> str:
+    return f". `epochfence run --log {to_file_address(path)}` starts one by hand"
 
 
-def _start(path: Path, options: ProcessorOptions, lock: int) -> str:
+def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
     """Launch the processor, wait until it is ready or has exited, and return its stderr output."""
     if getattr(sys, "frozen", False) or not sys.executable:
-        raise UsageError(f"this program has no Python to start a processor with{_by_hand(path)}")
+        raise UsageError(f"this program has no Python to start a processor with{_manual_start_hint(path)}")
     try:
         reader, writer = os.pipe()
     except OSError as error:
-        raise ClusterError(f"no processor could be started: {error}{_by_hand(path)}") from None
+        raise ClusterError(f"no processor could be started: {error}{_manual_start_hint(path)}") from None
     try:
         try:
-            started = start_module(
-                PROGRAM,
-                [str(path), str(lock), options.to_text()],
-                inherited=(lock,),
+            launcher = start_module(
+                PROCESSOR_MODULE,
+                [str(path), str(lock_fd), options.to_json()],
+                inherited=(lock_fd,),
                 stdout=subprocess.DEVNULL,
                 stderr=writer,
                 cwd="/",
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(_import_path())},
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(_iter_import_paths())},
             )
         except OSError as error:
-            raise ClusterError(f"no processor could be started: {error}{_by_hand(path)}") from None
+            raise ClusterError(f"no processor could be started: {error}{_manual_start_hint(path)}") from None
         except TypeError as error:
             if "gevent.monkey" not in sys.modules:
                 raise
-            raise ClusterError(f"gevent starts no processor from a real thread: {error}{_by_hand(path)}") from None
+            raise ClusterError(
+                f"gevent starts no processor from a real thread: {error}{_manual_start_hint(path)}"
+            ) from None
         finally:
             os.close(writer)
         try:
-            report = read_report(reader, _START_S)
+            report = read_report(reader, _START_TIMEOUT_S)
         except TimeoutError:
-            raise ClusterError(f"the processor was not ready within {_START_S:.0f} s") from None
+            raise ClusterError(f"the processor was not ready within {_START_TIMEOUT_S:.0f} s") from None
         # The launcher exits once it has detached the processor.
-        started.wait()
+        launcher.wait()
         return report
     finally:
         os.close(reader)
 
 
-def _import_path() -> Iterator[str]:
+def _iter_import_paths() -> Iterator[str]:
     """Yield the processor's PYTHONPATH: epochfence's location, then sys.path without the script's directory."""
-    ours = str(Path(__file__).resolve().parents[3])
-    yield ours
-    for folder in sys.path[1:]:
-        if folder and folder != ours and os.pathsep not in folder:
-            yield str(Path(folder).resolve())
+    package_root = str(Path(__file__).resolve().parents[3])
+    yield package_root
+    for directory in sys.path[1:]:
+        if directory and directory != package_root and os.pathsep not in directory:
+            yield str(Path(directory).resolve())
 
 
 def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket:
@@ -134,57 +136,57 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
 
     Raises the errors of `start_processor`, or ClusterError on timeout.
     """
-    until_s = time.monotonic() + _START_S
-    killed = 0
+    deadline_s = time.monotonic() + _START_TIMEOUT_S
+    killed_count = 0
     while True:
         try:
             connection = open_socket()
         except OSError as error:
             raise ClusterError(f"the processor of {path} cannot be reached: {error}") from None
         try:
-            connection.settimeout(_START_S)
-            _connect(connection, path, until_s)
+            connection.settimeout(_START_TIMEOUT_S)
+            _connect(connection, path, deadline_s)
             return connection
         except (FileNotFoundError, ConnectionRefusedError):
             connection.close()
         except OSError as error:
             connection.close()
             if isinstance(error, PermissionError):
-                refuse_unfit(path)
+                validate_log_path(path)
             raise ClusterError(f"the processor of {path} does not answer: {error}") from None
         try:
             if start_processor(path, options):
                 continue
         except _KilledError:
-            killed += 1
-            if killed == _STARTS:
+            killed_count += 1
+            if killed_count == _MAX_START_ATTEMPTS:
                 raise
-        if time.monotonic() > until_s:
+        if time.monotonic() > deadline_s:
             raise ClusterError(f"another process has the log {path} and does not answer")
-        time.sleep(_ASK_AGAIN_S)
+        time.sleep(_RETRY_DELAY_S)
 
 
-def _connect(connection: socket.socket, path: Path, until_s: float) -> None:
+def _connect(connection: socket.socket, path: Path, deadline_s: float) -> None:
     """Connect, retrying while the listen backlog is full. Raises OSError."""
     while True:
         try:
-            reach(path, connection.connect)
+            call_with_socket_path(path, connection.connect)
             return
         except BlockingIOError:
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline_s:
                 raise
-        time.sleep(_ASK_AGAIN_S)
+        time.sleep(_RETRY_DELAY_S)
 
 
-def processor_at(path: Path) -> int | None:
+def fetch_processor_pid(path: Path) -> int | None:
     """Return the pid from the processor's WELCOME message, or None if it does not respond."""
     with open_socket() as connection:
-        connection.settimeout(_ANSWER_S)
+        connection.settimeout(_RESPONSE_TIMEOUT_S)
         try:
-            _connect(connection, path, time.monotonic() + _ANSWER_S)
-            arrived = Messages()
-            while piece := connection.recv(65536):
-                for message in arrived.of(piece):
+            _connect(connection, path, time.monotonic() + _RESPONSE_TIMEOUT_S)
+            parser = MessageParser()
+            while chunk := connection.recv(65536):
+                for message in parser.feed(chunk):
                     if isinstance(message, bytes):
                         return int(json.loads(message)["process"])
         except OSError:

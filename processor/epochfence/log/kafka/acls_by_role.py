@@ -12,9 +12,9 @@ from confluent_kafka import KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
-from epochfence.log.kafka.errors import NOT_ALLOWED
-from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
+from epochfence.log.kafka.errors import UNAUTHORIZED_CODES
+from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.topics import (
     DECISIONS,
     INPUT_TOPICS,
@@ -52,32 +52,32 @@ _CONSUMED_TOPICS = {"consumer": OUTCOMES, "decision-consumer": PUBLISHED_DECISIO
 """These are separate roles because only published decisions can contain tool arguments."""
 
 
-class Right(NamedTuple):
+class Acl(NamedTuple):
     """Permission for an operation on a resource or, if `prefixed`, on all whose names start with `name`."""
 
-    kind: str
+    resource_type: str
     name: str
     operation: str
     prefixed: bool = False
 
     def __str__(self) -> str:
-        return f"{self.operation} on the {self.kind} {self.name}{'*' if self.prefixed else ''}"
+        return f"{self.operation} on the {self.resource_type} {self.name}{'*' if self.prefixed else ''}"
 
 
-def rights_of(role: Role, prefix: str) -> list[Right]:
+def get_required_acls(role: Role, prefix: str) -> list[Acl]:
     # Consumers often belong to another team, which must neither read the log nor move a reader's offsets.
     if role in _CONSUMED_TOPICS:
         topic = topic_name(prefix, _CONSUMED_TOPICS[role])
-        return [Right(TOPIC, topic, "READ"), Right(GROUP, f"{topic}.", "READ", prefixed=True)]
+        return [Acl(TOPIC, topic, "READ"), Acl(GROUP, f"{topic}.", "READ", prefixed=True)]
     roles: set[str] = {role}
     if role == "repair":
         roles.add("operator")
     elif role == "archiver":
         roles.add("auditor")
-    return [*_on_topics(roles, prefix), *_on_others(roles, prefix)]
+    return [*_iter_log_topic_acls(roles, prefix), *_iter_other_acls(roles, prefix)]
 
 
-def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
+def _iter_log_topic_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
     for name, spec in load_topic_specs().items():
         operations = ["READ"] if roles & set(spec.readers) else []
         if roles & set(spec.writers):
@@ -93,73 +93,77 @@ def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
             operations += ["CREATE", "ALTER_CONFIGS"]
         if "archiver" in roles and name in (*INPUT_TOPICS, DECISIONS):
             operations += ["DELETE"]
-        yield from (Right(TOPIC, topic_name(prefix, name), operation) for operation in operations)
+        yield from (Acl(TOPIC, topic_name(prefix, name), operation) for operation in operations)
 
 
-def _on_others(roles: Set[str], prefix: str) -> Iterator[Right]:
+def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
     if "publisher" in roles:
-        yield from (Right(TOPIC, topic_name(prefix, OUTCOMES), operation) for operation in ("WRITE", "CREATE"))
+        yield from (Acl(TOPIC, topic_name(prefix, OUTCOMES), operation) for operation in ("WRITE", "CREATE"))
         for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
-            yield Right(TOPIC, topic_name(prefix, PUBLISHED_DECISIONS), operation)
+            yield Acl(TOPIC, topic_name(prefix, PUBLISHED_DECISIONS), operation)
     if "reader" in roles:  # views that share their partitions: Decisions(shared=True)
-        yield Right(GROUP, f"{prefix}view.", "READ", prefixed=True)
+        yield Acl(GROUP, f"{prefix}view.", "READ", prefixed=True)
     if "archiver" in roles:
-        yield Right(GROUP, f"{prefix}processor", "DESCRIBE")
-    decides = bool(roles & {"processor", "repair"})
-    if decides or "operator" in roles:
-        yield Right(GROUP, f"{prefix}processor", "READ" if decides else "DESCRIBE")
+        yield Acl(GROUP, f"{prefix}processor", "DESCRIBE")
+    writes_decisions = bool(roles & {"processor", "repair"})
+    if writes_decisions or "operator" in roles:
+        yield Acl(GROUP, f"{prefix}processor", "READ" if writes_decisions else "DESCRIBE")
         # Each processor's transactional id is the topic prefix plus an arbitrary slot name.
-        yield Right(TRANSACTIONAL_ID, prefix or "*", "WRITE" if decides else "DESCRIBE", prefixed=bool(prefix))
+        yield Acl(TRANSACTIONAL_ID, prefix or "*", "WRITE" if writes_decisions else "DESCRIBE", prefixed=bool(prefix))
 
 
-def may(admin: AdminClient, operation: str, topic: str) -> bool:
+def is_authorized(admin: AdminClient, operation: str, topic: str) -> bool:
     """Return False only if the cluster reports that this client may not perform the operation on the topic."""
-    return not _lacks(_operations_on(admin, TOPIC, [topic])[topic], Right(TOPIC, topic, operation))
+    return not _is_denied(_fetch_authorized_operations(admin, TOPIC, [topic])[topic], Acl(TOPIC, topic, operation))
 
 
-def missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> list[Right]:
+def find_missing_acls(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> list[Acl]:
     """Return the role's topic and group ACLs that the cluster denies this client.
 
     Transactional ids and groups that do not exist yet cannot be checked, and are assumed to be allowed. Avoid polling
     groups: librdkafka may abort the process if the connection drops mid-request (confluentinc/librdkafka#4605).
     """
-    needed = [right for right in rights_of(role, prefix) if right.kind in kinds and not right.prefixed]
-    names = {kind: list(dict.fromkeys(r.name for r in needed if r.kind == kind)) for kind in kinds}
-    allowed = {kind: _operations_on(admin, kind, of_kind) for kind, of_kind in names.items()}
-    return [right for right in needed if _lacks(allowed[right.kind][right.name], right)]
+    required = [acl for acl in get_required_acls(role, prefix) if acl.resource_type in kinds and not acl.prefixed]
+    names = {kind: list(dict.fromkeys(acl.name for acl in required if acl.resource_type == kind)) for kind in kinds}
+    allowed = {
+        kind: _fetch_authorized_operations(admin, kind, resource_names) for kind, resource_names in names.items()
+    }
+    return [acl for acl in required if _is_denied(allowed[acl.resource_type][acl.name], acl)]
 
 
-def _lacks(allowed: frozenset[str] | None, right: Right) -> bool:
-    return allowed is not None and right.operation not in allowed
+def _is_denied(allowed: frozenset[str] | None, acl: Acl) -> bool:
+    return allowed is not None and acl.operation not in allowed
 
 
-def in_words(role: Role, missing: Sequence[Right]) -> str:
+def format_missing_acls(role: Role, missing: Sequence[Acl]) -> str:
     if not missing:
         return ""
     return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}"
 
 
-def refuse_without(role: Role, missing: Sequence[Right]) -> None:
+def raise_for_missing_acls(role: Role, missing: Sequence[Acl]) -> None:
     if missing:
-        raise AccessError(f"{in_words(role, missing)}. `epochfence topics acls --role {role}` prints what it needs")
+        raise AccessError(
+            f"{format_missing_acls(role, missing)}. `epochfence topics acls --role {role}` prints what it needs"
+        )
 
 
-def _operations_on(admin: AdminClient, kind: str, names: list[str]) -> dict[str, frozenset[str] | None]:
+def _fetch_authorized_operations(admin: AdminClient, kind: str, names: list[str]) -> dict[str, frozenset[str] | None]:
     """Return the allowed operations per resource, or None where they are unknown or the resource does not exist."""
-    answers: dict[str, Future[Any]]
+    futures: dict[str, Future[Any]]
     if kind == TOPIC:
         topics = TopicCollection(names)
-        answers = admin.describe_topics(topics, include_authorized_operations=True, request_timeout=ANSWER_TIMEOUT_S)
+        futures = admin.describe_topics(topics, include_authorized_operations=True, request_timeout=RESPONSE_TIMEOUT_S)
     else:
-        answers = {name: request_description(admin, name, include_authorized_operations=True) for name in names}
-    return {name: _allowed(answer) for name, answer in answers.items()}
+        futures = {name: describe_group(admin, name, include_authorized_operations=True) for name in names}
+    return {name: _wait_for_operations(future) for name, future in futures.items()}
 
 
-def _allowed(answer: "Future[Any]") -> frozenset[str] | None:
+def _wait_for_operations(future: "Future[Any]") -> frozenset[str] | None:
     try:
-        operations = answer.result(ANSWER_TIMEOUT_S + 1).authorized_operations
+        operations = future.result(RESPONSE_TIMEOUT_S + 1).authorized_operations
     except KafkaException as error:
-        if error.args[0].code() not in NOT_ALLOWED:
+        if error.args[0].code() not in UNAUTHORIZED_CODES:
             return None
         return frozenset()
     except TimeoutError:

@@ -11,15 +11,17 @@ from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
 
 
-def note_key(facts: TopicFacts) -> str:
+def archive_location_key(topic_metadata: TopicFacts) -> str:
     """Return the record's key. It includes the topic id, because an import copies `schemas` to another log."""
-    return f"archive folder of {facts.decisions_topic_id}"
+    return f"archive folder of {topic_metadata.decisions_topic_id}"
 
 
-def noted_folder(admin: AdminClient, reader_config: Mapping[str, Any], facts: TopicFacts) -> Path | None:
+def fetch_archive_directory(
+    admin: AdminClient, reader_config: Mapping[str, Any], topic_metadata: TopicFacts
+) -> Path | None:
     """Return the directory that `epochfence archive` last wrote, on whichever machine it ran. Raises ClusterError."""
-    topic = facts.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
-    folder = read_schemas(admin, reader_config, topic).get(note_key(facts))
-    if not folder:
+    topic = topic_metadata.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
+    directory = read_schemas(admin, reader_config, topic).get(archive_location_key(topic_metadata))
+    if not directory:
         return None
-    return Path(folder)
+    return Path(directory)

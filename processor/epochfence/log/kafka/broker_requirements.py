@@ -7,11 +7,11 @@ from typing import NamedTuple
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from epochfence.errors import EpochfenceError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_response
 from epochfence.settings import Settings
 
-VERIFICATION = "transaction.partition.verification.enable"
-_SHOWN_WITHIN_S = 3.0
+VERIFICATION_SETTING = "transaction.partition.verification.enable"
+_DESCRIBE_TIMEOUT_S = 3.0
 """Short, so that a dead broker that is still listed does not stall startup."""
 
 BrokerSettings = Mapping[int, Mapping[str, str]]
@@ -22,68 +22,75 @@ class BrokerFault(NamedTuple):
     """An unsuitable broker setting. `message` includes the fix."""
 
     broker: int
-    sentence: str
-    stops_all: bool = False
+    message: str
+    is_fatal: bool = False
     """Whether groups or transactions do not work at all."""
 
 
-def broker_settings(admin: AdminClient) -> BrokerSettings:
+def fetch_broker_settings(admin: AdminClient) -> BrokerSettings:
     """Fetch every broker's settings. They are empty without DESCRIBE_CONFIGS on the cluster."""
-    nodes = wait("describe the cluster", admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)).nodes
+    nodes = wait_for_response("describe the cluster", admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT_S)).nodes
     resources = {node.id: ConfigResource(ResourceType.BROKER, str(node.id)) for node in nodes}
     # A request may name only one broker.
-    asked = {
-        n: admin.describe_configs([resource], request_timeout=_SHOWN_WITHIN_S)[resource]
-        for n, resource in resources.items()
+    futures = {
+        broker_id: admin.describe_configs([resource], request_timeout=_DESCRIBE_TIMEOUT_S)[resource]
+        for broker_id, resource in resources.items()
     }
-    shown: dict[int, dict[str, str]] = {number: {} for number in asked}
-    for number, answer in asked.items():
+    configs: dict[int, dict[str, str]] = {broker_id: {} for broker_id in futures}
+    for broker_id, future in futures.items():
         with suppress(EpochfenceError):
-            entries = wait(f"read the settings of broker {number}", answer)
-            shown[number] = {name: str(entry.value) for name, entry in entries.items() if entry.value is not None}
-    return shown
+            entries = wait_for_response(f"read the settings of broker {broker_id}", future)
+            configs[broker_id] = {name: str(entry.value) for name, entry in entries.items() if entry.value is not None}
+    return configs
 
 
-def broker_faults(shown: BrokerSettings, settings: Settings, topics: Container[str]) -> Iterator[BrokerFault]:
-    for number, values in sorted(shown.items()):
-        yield from _internal_topics(number, shown, topics)
-        if values.get(VERIFICATION, "true").lower() != "true":
+def find_broker_faults(
+    configs: BrokerSettings, settings: Settings, existing_topics: Container[str]
+) -> Iterator[BrokerFault]:
+    for broker_id, config in sorted(configs.items()):
+        yield from _check_internal_topics(broker_id, configs, existing_topics)
+        if config.get(VERIFICATION_SETTING, "true").lower() != "true":
             yield BrokerFault(
-                number,
-                f"{VERIFICATION} is false, so a late write can leave a transaction open for ever, and all readers "
+                broker_id,
+                f"{VERIFICATION_SETTING} is false, so a late write can leave a transaction open for ever, and all readers "
                 "would wait behind it: set it to true",
             )
-        for name, ours, is_upper in (
+        for name, client_setting, is_maximum in (
             ("transaction.max.timeout.ms", "transaction_timeout_ms", True),
             ("group.max.session.timeout.ms", "session_timeout_ms", True),
             ("group.min.session.timeout.ms", "session_timeout_ms", False),
         ):
-            limit = _number(values, name)
-            value = getattr(settings, ours)
-            if limit is not None and (value > limit if is_upper else value < limit):
-                change = "lower" if is_upper else "raise"
-                yield BrokerFault(number, f"{name} is {limit}, and {ours} is {value}: {change} {ours} to that limit")
+            limit = _get_int(config, name)
+            value = getattr(settings, client_setting)
+            if limit is not None and (value > limit if is_maximum else value < limit):
+                change = "lower" if is_maximum else "raise"
+                yield BrokerFault(
+                    broker_id,
+                    f"{name} is {limit}, and {client_setting} is {value}: {change} {client_setting} to that limit",
+                )
 
 
-def _internal_topics(number: int, shown: BrokerSettings, topics: Container[str]) -> Iterator[BrokerFault]:
+def _check_internal_topics(
+    broker_id: int, configs: BrokerSettings, existing_topics: Container[str]
+) -> Iterator[BrokerFault]:
     """Report internal topics that need more replicas than there are brokers."""
     for name, topic in (
         ("transaction.state.log.replication.factor", "__transaction_state"),
         ("transaction.state.log.min.isr", "__transaction_state"),
         ("offsets.topic.replication.factor", "__consumer_offsets"),
     ):
-        copies = _number(shown[number], name)
+        replicas = _get_int(configs[broker_id], name)
         # The replication factor matters only until the topic exists; min.isr applies to every write.
-        if copies is not None and copies > len(shown) and (name.endswith("isr") or topic not in topics):
-            sentence = (
-                f"{name} is {copies}, but the number of running brokers is {len(shown)}. So the cluster cannot use "
+        if replicas is not None and replicas > len(configs) and (name.endswith("isr") or topic not in existing_topics):
+            message = (
+                f"{name} is {replicas}, but the number of running brokers is {len(configs)}. So the cluster cannot use "
                 f"{topic}, and no processor can start: start more brokers, or lower the setting"
             )
-            yield BrokerFault(number, sentence, stops_all=True)
+            yield BrokerFault(broker_id, message, is_fatal=True)
 
 
-def _number(values: Mapping[str, str], name: str) -> int | None:
-    text = values.get(name, "")
+def _get_int(config: Mapping[str, str], name: str) -> int | None:
+    text = config.get(name, "")
     if not text.isdecimal():
         return None
     return int(text)

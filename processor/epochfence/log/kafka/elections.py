@@ -11,21 +11,21 @@ from confluent_kafka import KafkaException
 
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.options import admin_config
-from epochfence.log.kafka.reconnect import ANY_TOPIC, close_admin, lasting_admin
+from epochfence.log.kafka.reconnect import PROBE_TOPIC, close_admin, create_reconnecting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
 log = Log()
 
-Started = TypeVar("Started")
+T = TypeVar("T")
 
-_FURTHER_STARTS = 3
-_ANY_BROKER_S = 2.0
+_MAX_RETRIES = 3
+_PROBE_TIMEOUT_S = 2.0
 
 
-def despite_an_election(start: Callable[[], Started], settings: Settings, bootstrap: str) -> Started:
+def retry_during_election(start: Callable[[], T], settings: Settings, bootstrap: str) -> T:
     """Return `start()`, retrying on ClusterError. `start` must open new clients each time."""
-    for _ in range(_FURTHER_STARTS):
+    for _ in range(_MAX_RETRIES):
         try:
             return start()
         except ClusterError as error:
@@ -37,9 +37,9 @@ def despite_an_election(start: Callable[[], Started], settings: Settings, bootst
 
 def _has_other_brokers(settings: Settings, bootstrap: str) -> bool:
     """Return whether the cluster is reachable and has more than one broker."""
-    admin = lasting_admin(admin_config(settings, bootstrap))
+    admin = create_reconnecting_admin(admin_config(settings, bootstrap))
     try:
-        return len(admin.list_topics(ANY_TOPIC, timeout=_ANY_BROKER_S).brokers) > 1
+        return len(admin.list_topics(PROBE_TOPIC, timeout=_PROBE_TIMEOUT_S).brokers) > 1
     except KafkaException:
         return False
     finally:

@@ -8,9 +8,11 @@ from confluent_kafka import KafkaError
 
 from epochfence.errors import PortableError
 
-NO_ANSWER = frozenset({KafkaError._TRANSPORT, KafkaError._TIMED_OUT, KafkaError._ALL_BROKERS_DOWN, KafkaError._RESOLVE})
+NO_RESPONSE_CODES = frozenset(
+    {KafkaError._TRANSPORT, KafkaError._TIMED_OUT, KafkaError._ALL_BROKERS_DOWN, KafkaError._RESOLVE}
+)
 
-BETWEEN_LEADERS = frozenset(
+LEADER_CHANGE_CODES = frozenset(
     {
         KafkaError.LEADER_NOT_AVAILABLE,
         KafkaError.NOT_LEADER_FOR_PARTITION,
@@ -23,7 +25,7 @@ BETWEEN_LEADERS = frozenset(
     }
 )
 
-BETWEEN_COORDINATORS = frozenset(
+COORDINATOR_CHANGE_CODES = frozenset(
     {
         KafkaError.COORDINATOR_NOT_AVAILABLE,
         KafkaError.NOT_COORDINATOR,
@@ -33,17 +35,19 @@ BETWEEN_COORDINATORS = frozenset(
     }
 )
 
-PASSING = NO_ANSWER | BETWEEN_LEADERS | BETWEEN_COORDINATORS
+TRANSIENT_CODES = NO_RESPONSE_CODES | LEADER_CHANGE_CODES | COORDINATOR_CHANGE_CODES
 """Errors that librdkafka recovers from without skipping a record."""
 
-PASSING_ALONE = PASSING | {KafkaError.GROUP_AUTHORIZATION_FAILED}
+STANDALONE_TRANSIENT_CODES = TRANSIENT_CODES | {KafkaError.GROUP_AUTHORIZATION_FAILED}
 """librdkafka looks up `group.id` even for a consumer that never joins the group, so a denial is harmless there."""
 
-GONE = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
+MISSING_OFFSET_CODES = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
 
-NO_TOPIC = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
+UNKNOWN_TOPIC_CODES = frozenset(
+    {KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION}
+)
 
-NOT_ALLOWED = frozenset(
+UNAUTHORIZED_CODES = frozenset(
     {
         KafkaError.TOPIC_AUTHORIZATION_FAILED,
         KafkaError.GROUP_AUTHORIZATION_FAILED,
@@ -53,19 +57,21 @@ NOT_ALLOWED = frozenset(
 )
 
 
-def passes_by_itself(error: KafkaError, partition: int | None, *, is_alone: bool = False) -> bool:
+def is_transient_error(error: KafkaError, partition: int | None, *, is_standalone: bool = False) -> bool:
     """Return whether librdkafka recovers from the error without skipping a record.
 
     A broker's fetch error (a positive code, or -1 for UNKNOWN) is transient unless listed as permanent. Other negative
     codes come from librdkafka, which may have skipped unreadable data. `is_standalone` means no consumer group is used.
     """
     code = error.code()
-    is_refusal = partition is not None and (code > 0 or code == KafkaError.UNKNOWN)
-    return code in (PASSING_ALONE if is_alone else PASSING) or (is_refusal and code not in _FOR_GOOD)
+    is_broker_error = partition is not None and (code > 0 or code == KafkaError.UNKNOWN)
+    return code in (STANDALONE_TRANSIENT_CODES if is_standalone else TRANSIENT_CODES) or (
+        is_broker_error and code not in _PERMANENT_CODES
+    )
 
 
 # INVALID_MSG means that the broker itself cannot read the record.
-_FOR_GOOD = GONE | NO_TOPIC | NOT_ALLOWED | {KafkaError.INVALID_MSG}
+_PERMANENT_CODES = MISSING_OFFSET_CODES | UNKNOWN_TOPIC_CODES | UNAUTHORIZED_CODES | {KafkaError.INVALID_MSG}
 
 
 class RecordTooLargeError(PortableError):

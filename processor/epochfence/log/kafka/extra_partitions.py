@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.kafka.admin_requests import list_offsets
-from epochfence.log.kafka.topic_facts import descriptions_of
+from epochfence.log.kafka.topic_facts import fetch_topic_descriptions
 
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
@@ -24,26 +24,26 @@ class StrayRecords(NamedTuple):
     bounds: Bounds
 
     @property
-    def offsets(self) -> int:
+    def offset_count(self) -> int:
         return self.bounds.high_watermark - self.bounds.earliest
 
 
-def extra_partitions(admin: AdminClient, facts: TopicFacts) -> list[TopicPartition]:
+def find_extra_partitions(admin: AdminClient, topic_metadata: TopicFacts) -> list[TopicPartition]:
     """Return the extra partitions of the input topics. Raises ClusterError or UsageError."""
     return [
-        TopicPartition(topic.name, number)
-        for topic in descriptions_of(admin, facts.input_topics)
-        for number in range(facts.partition_count, len(topic.partitions))
+        TopicPartition(topic.name, partition)
+        for topic in fetch_topic_descriptions(admin, topic_metadata.input_topics)
+        for partition in range(topic_metadata.partition_count, len(topic.partitions))
     ]
 
 
-def stray_records(admin: AdminClient, facts: TopicFacts) -> list[StrayRecords]:
+def find_stray_records(admin: AdminClient, topic_metadata: TopicFacts) -> list[StrayRecords]:
     """Return the range of each non-empty extra partition, up to its last stable offset."""
-    places = extra_partitions(admin, facts)
-    if not places:
+    extras = find_extra_partitions(admin, topic_metadata)
+    if not extras:
         return []
-    what = "ask for the offsets of the extra partitions"
-    starts = list_offsets(what, admin, dict.fromkeys(places, _EARLIEST), IsolationLevel.READ_COMMITTED)
-    ends = list_offsets(what, admin, dict.fromkeys(places, _LATEST), IsolationLevel.READ_COMMITTED)
-    found = [StrayRecords(place.topic, place.partition, Bounds(starts[place], ends[place])) for place in places]
-    return [stray for stray in found if stray.offsets > 0]
+    action = "ask for the offsets of the extra partitions"
+    starts = list_offsets(action, admin, dict.fromkeys(extras, _EARLIEST), IsolationLevel.READ_COMMITTED)
+    ends = list_offsets(action, admin, dict.fromkeys(extras, _LATEST), IsolationLevel.READ_COMMITTED)
+    ranges = [StrayRecords(extra.topic, extra.partition, Bounds(starts[extra], ends[extra])) for extra in extras]
+    return [stray for stray in ranges if stray.offset_count > 0]

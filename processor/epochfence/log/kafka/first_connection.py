@@ -21,30 +21,30 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error
 from epochfence.log.kafka.options import admin_config, open_client
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from epochfence.settings import Settings
 
-_LOOK_EVERY_S = 0.02
-_LOST = re.compile(r"Disconnected|Local: (?:Broker|Timed out)")
-_ALERT = "SSL alert number"
+_POLL_INTERVAL_S = 0.02
+_CONNECTION_LOST = re.compile(r"Disconnected|Local: (?:Broker|Timed out)")
+_TLS_ALERT_TEXT = "SSL alert number"
 """If the cluster refuses a client's certificate, librdkafka reports a transport error with this text."""
-_NO_SASL = "not valid in current SASL state"
+_NO_SASL_TEXT = "not valid in current SASL state"
 """The error from a listener that does not use SASL."""
-_OTHERS_S = 1.0
+_AUTH_FAILURE_GRACE_S = 1.0
 """After one broker rejects the client, wait this long in case another accepts it."""
-_LISTENER_AFTER_S = 0.5
+_PROBE_DELAY_S = 0.5
 """A broker that is starting also closes connections, so do not probe immediately."""
-_LISTENER_TIMEOUT_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 _DEFAULT_PORT = 9092
 
 # A SaslHandshake v1 request (API key 17) with no client id and an empty mechanism name. A SASL listener responds with
 # its supported mechanisms, and any other listener with ILLEGAL_SASL_STATE.
-_CORRELATION = 1
-_HANDSHAKE = struct.pack(">ihhihh", 12, 17, 1, _CORRELATION, -1, 0)
-_NO_SASL_HERE = 34
-_ANSWER_MAX_BYTES = 10_000
+_CORRELATION_ID = 1
+_HANDSHAKE = struct.pack(">ihhihh", 12, 17, 1, _CORRELATION_ID, -1, 0)
+_ILLEGAL_SASL_STATE = 34
+_MAX_RESPONSE_BYTES = 10_000
 
 
 def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
@@ -53,89 +53,93 @@ def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
     Raises AccessError for wrong credentials, certificates or security protocol, and ClusterError if no broker responds
     within RESPONSE_TIMEOUT_S.
     """
-    heard: list[KafkaError] = []
+    errors: list[KafkaError] = []
     config = admin_config(settings, bootstrap)
-    admin = open_client(AdminClient, {**config, "error_cb": heard.append})
+    admin = open_client(AdminClient, {**config, "error_cb": errors.append})
     try:
-        _reach(weakref.proxy(admin), config, heard)
-        return lasting_admin(config, admin)
+        _wait_until_connected(weakref.proxy(admin), config, errors)
+        return create_reconnecting_admin(config, admin)
     finally:
         # A traceback keeps local variables alive, and a live client would keep reconnecting. Hence the `del` here and
         # the weak proxy above.
         del admin
 
 
-def _reach(admin: AdminClient, config: Mapping[str, Any], heard: list[KafkaError]) -> None:
+def _wait_until_connected(admin: AdminClient, config: Mapping[str, Any], errors: list[KafkaError]) -> None:
     """Wait for the first response. Each poll runs the error callback, which appends to `errors`."""
-    answer = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
-    began_s = time.monotonic()
-    look_at_listener_s = began_s + _LISTENER_AFTER_S
-    refused_s: float | None = None
-    while not answer.done() and (now_s := time.monotonic()) - began_s < ANSWER_TIMEOUT_S:
-        futures.wait([answer], _LOOK_EVERY_S)
+    future = admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT_S)
+    started_s = time.monotonic()
+    next_probe_s = started_s + _PROBE_DELAY_S
+    first_failure_s: float | None = None
+    while not future.done() and (now_s := time.monotonic()) - started_s < RESPONSE_TIMEOUT_S:
+        futures.wait([future], _POLL_INTERVAL_S)
         admin.poll(0)
-        refusal = next(filter(_refuses_us, heard), None)
-        if refusal is not None:
-            refused_s = refused_s or now_s
-            if now_s - refused_s > _OTHERS_S or any(error.code() == KafkaError._ALL_BROKERS_DOWN for error in heard):
-                if _NO_SASL in refusal.str():
-                    _refuse_other_protocol(config)
-                raise _refused(config, refusal)
-        elif heard and now_s > look_at_listener_s:
-            _refuse_other_protocol(config)
-            look_at_listener_s = now_s + _LISTENER_AFTER_S
-    if not answer.done() or answer.exception() is not None:
+        auth_failure = next(filter(_is_auth_failure, errors), None)
+        if auth_failure is not None:
+            first_failure_s = first_failure_s or now_s
+            if now_s - first_failure_s > _AUTH_FAILURE_GRACE_S or any(
+                error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors
+            ):
+                if _NO_SASL_TEXT in auth_failure.str():
+                    _validate_security_protocol(config)
+                raise _build_auth_error(config, auth_failure)
+        elif errors and now_s > next_probe_s:
+            _validate_security_protocol(config)
+            next_probe_s = now_s + _PROBE_DELAY_S
+    if not future.done() or future.exception() is not None:
         # The request itself reports only a timeout, so take the cause from the error events.
-        reasons = [_reason(error) for error in heard if error.code() != KafkaError._ALL_BROKERS_DOWN]
-        raise no_answer(
+        reasons = [_extract_reason(error) for error in errors if error.code() != KafkaError._ALL_BROKERS_DOWN]
+        raise no_response_error(
             f"reach the cluster at {config['bootstrap.servers']}",
-            next(iter(reasons), f"no answer in {ANSWER_TIMEOUT_S:.0f} s"),
+            next(iter(reasons), f"no answer in {RESPONSE_TIMEOUT_S:.0f} s"),
         )
 
 
-def _refuses_us(error: KafkaError) -> bool:
+def _is_auth_failure(error: KafkaError) -> bool:
     """Distinguish rejected credentials from a dropped connection, which has the same error codes."""
-    if _ALERT in error.str():
+    if _TLS_ALERT_TEXT in error.str():
         return True
-    return error.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) and _LOST.search(error.str()) is None
+    return (
+        error.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) and _CONNECTION_LOST.search(error.str()) is None
+    )
 
 
-def _reason(error: KafkaError) -> str:
+def _extract_reason(error: KafkaError) -> str:
     """Strip the broker address and connection state from librdkafka's message."""
     return re.sub(r"^\S+/\S+: | \(after \d+ms in state \w+\)$", "", error.str())
 
 
-def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
-    reason = _reason(refusal)
-    where = config["bootstrap.servers"]
-    if refusal.code() == KafkaError._AUTHENTICATION:
+def _build_auth_error(config: Mapping[str, Any], auth_failure: KafkaError) -> AccessError:
+    reason = _extract_reason(auth_failure)
+    bootstrap = config["bootstrap.servers"]
+    if auth_failure.code() == KafkaError._AUTHENTICATION:
         user = config.get("sasl.username", "us")
         return AccessError(
-            f"the cluster at {where} refuses {user}: {reason}. Under [kafka], check sasl.username, "
+            f"the cluster at {bootstrap} refuses {user}: {reason}. Under [kafka], check sasl.username, "
             "sasl.password and sasl.mechanism"
         )
-    if _ALERT in reason:
+    if _TLS_ALERT_TEXT in reason:
         return AccessError(
-            f"the cluster at {where} refuses our certificate, or needs one: {reason}. Under [kafka], check "
+            f"the cluster at {bootstrap} refuses our certificate, or needs one: {reason}. Under [kafka], check "
             "ssl.certificate.location and ssl.key.location"
         )
-    reason = _certificate_fault(config) or reason
+    reason = _diagnose_certificate(config) or reason
     return AccessError(
-        f"there is no TLS connection to the cluster at {where}: {reason}. Check bootstrap_servers, and "
+        f"there is no TLS connection to the cluster at {bootstrap}: {reason}. Check bootstrap_servers, and "
         "ssl.ca.location under [kafka], the file with the certificate's issuer"
     )
 
 
-def _certificate_fault(config: Mapping[str, Any]) -> str | None:
+def _diagnose_certificate(config: Mapping[str, Any]) -> str | None:
     """Repeat the TLS handshake in Python to get OpenSSL's verification error, which librdkafka omits."""
-    file = config.get("ssl.ca.location")
-    text = config.get("ssl.ca.pem")
-    for host, port in _addresses(config):
+    ca_file = config.get("ssl.ca.location")
+    ca_pem = config.get("ssl.ca.pem")
+    for host, port in _parse_bootstrap_servers(config):
         try:
-            trusting = ssl.create_default_context(cafile=file, cadata=text)
+            tls_context = ssl.create_default_context(cafile=ca_file, cadata=ca_pem)
             with (
-                socket.create_connection((host, port), _LISTENER_TIMEOUT_S) as connection,
-                trusting.wrap_socket(connection, server_hostname=host),
+                socket.create_connection((host, port), _PROBE_TIMEOUT_S) as connection,
+                tls_context.wrap_socket(connection, server_hostname=host),
             ):
                 pass
         except ssl.SSLCertVerificationError as error:
@@ -145,7 +149,7 @@ def _certificate_fault(config: Mapping[str, Any]) -> str | None:
     return None
 
 
-class Listener(NamedTuple):
+class ListenerSecurity(NamedTuple):
     """A listener's security protocol. `mechanisms` is None if it does not use SASL."""
 
     tls: bool
@@ -160,76 +164,76 @@ class Listener(NamedTuple):
         return f"SASL_{transport}"
 
 
-def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
+def _validate_security_protocol(config: Mapping[str, Any]) -> None:
     """Raise AccessError if the first listener that responds does not use the configured security.protocol."""
-    said = str(config.get("security.protocol", "PLAINTEXT")).upper()
-    for host, port in _addresses(config):
-        listener = ask_listener(host, port)
+    configured = str(config.get("security.protocol", "PLAINTEXT")).upper()
+    for host, port in _parse_bootstrap_servers(config):
+        listener = probe_listener(host, port)
         if listener is None:
             continue
-        if listener.protocol != said:
+        if listener.protocol != configured:
             mechanisms = ""
             if listener.mechanisms:
                 mechanisms = f" with sasl.mechanism {' or '.join(listener.mechanisms)}"
             raise AccessError(
-                f"{host}:{port} speaks {listener.protocol}{mechanisms}, and security.protocol under [kafka] is {said}"
+                f"{host}:{port} speaks {listener.protocol}{mechanisms}, and security.protocol under [kafka] is {configured}"
             )
         return
 
 
-def ask_listener(host: str, port: int) -> Listener | None:
+def probe_listener(host: str, port: int) -> ListenerSecurity | None:
     """Send a SaslHandshake in plaintext, then over TLS. Return None if neither gets a Kafka response."""
     # The probe sends no secrets, so it can skip certificate verification.
-    anybody = ssl.create_default_context()
-    anybody.check_hostname = False
-    anybody.verify_mode = ssl.CERT_NONE
+    tls_context = ssl.create_default_context()
+    tls_context.check_hostname = False
+    tls_context.verify_mode = ssl.CERT_NONE
     for tls in (False, True):
         try:
-            with socket.create_connection((host, port), _LISTENER_TIMEOUT_S) as plain:
-                connection = plain
+            with socket.create_connection((host, port), _PROBE_TIMEOUT_S) as tcp_socket:
+                connection = tcp_socket
                 if tls:
-                    connection = anybody.wrap_socket(plain, server_hostname=host)
+                    connection = tls_context.wrap_socket(tcp_socket, server_hostname=host)
                 connection.sendall(_HANDSHAKE)
-                return Listener(tls, _mechanisms(_exactly(connection, 4), connection))
+                return ListenerSecurity(tls, _read_mechanisms(_recv_exactly(connection, 4), connection))
         except (OSError, ValueError, struct.error):
             continue
     return None
 
 
-def _mechanisms(size: bytes, connection: socket.socket) -> tuple[str, ...] | None:
+def _read_mechanisms(size_prefix: bytes, connection: socket.socket) -> tuple[str, ...] | None:
     """Read a SaslHandshake response. Raises ValueError if it is malformed.
 
     After a 10-byte header (correlation id, error code, count) come the length-prefixed mechanism names.
     """
-    (length,) = struct.unpack(">i", size)
-    if not 10 <= length <= _ANSWER_MAX_BYTES:
+    (length,) = struct.unpack(">i", size_prefix)
+    if not 10 <= length <= _MAX_RESPONSE_BYTES:
         raise ValueError("no answer of Kafka's")
-    answer = _exactly(connection, length)
-    correlation, error, count = struct.unpack_from(">ihi", answer)
-    if correlation != _CORRELATION:
+    response = _recv_exactly(connection, length)
+    correlation, error, count = struct.unpack_from(">ihi", response)
+    if correlation != _CORRELATION_ID:
         raise ValueError("no answer to this request")
-    if error == _NO_SASL_HERE:
+    if error == _ILLEGAL_SASL_STATE:
         return None
     names = []
-    at = 10
+    position = 10
     for _ in range(count):
-        (size_of_name,) = struct.unpack_from(">h", answer, at)
-        names.append(answer[at + 2 : at + 2 + size_of_name].decode())
-        at += 2 + size_of_name
+        (name_length,) = struct.unpack_from(">h", response, position)
+        names.append(response[position + 2 : position + 2 + name_length].decode())
+        position += 2 + name_length
     return tuple(names)
 
 
-def _exactly(connection: socket.socket, size: int) -> bytes:
-    read = bytearray()
-    while len(read) < size:
-        part = connection.recv(size - len(read))
-        if not part:
+def _recv_exactly(connection: socket.socket, size: int) -> bytes:
+    received = bytearray()
+    while len(received) < size:
+        chunk = connection.recv(size - len(received))
+        if not chunk:
             raise ValueError("the connection was closed")
-        read += part
-    return bytes(read)
+        received += chunk
+    return bytes(received)
 
 
-def _addresses(config: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
+def _parse_bootstrap_servers(config: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
     """Yield (host, port) for each `[protocol://]host[:port]` entry."""
     for server in str(config["bootstrap.servers"]).split(","):
         host, _, port = server.strip().rpartition("://")[2].rpartition(":")

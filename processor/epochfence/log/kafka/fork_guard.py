@@ -20,10 +20,10 @@ class ClientOwner:
 _owners: "weakref.WeakSet[ClientOwner]" = weakref.WeakSet()
 
 
-def _keep_in_child() -> None:
+def _leak_inherited_clients() -> None:
     for owner in list(_owners):
         owner.is_inherited = True
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # otherwise Python frees it at its exit
 
 
-os.register_at_fork(after_in_child=_keep_in_child)
+os.register_at_fork(after_in_child=_leak_inherited_clients)

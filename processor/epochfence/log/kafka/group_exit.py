@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from confluent_kafka import Consumer, KafkaException
 
-_PATIENCE_S = 5.0
+_LEAVE_TIMEOUT_S = 5.0
 """A rebalance usually ends within one heartbeat of the other members, which is 3 s at most."""
 _POLL_S = 0.01
 
@@ -20,17 +20,17 @@ def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
     With `keep_partitions`, a static member that has partitions stays in the group, so that it gets them back after a
     restart without a rebalance.
     """
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _LEAVE_TIMEOUT_S
     with suppress(KafkaException):  # after a fatal error close() runs no callback
         if keep_partitions:
             consumer.pause(consumer.assignment())
             _run_callbacks(consumer, deadline)
         if not (keep_partitions and consumer.assignment()):
-            _leave(consumer, deadline)
+            _leave_group(consumer, deadline)
     consumer.close()
 
 
-def _leave(consumer: Consumer, deadline: float) -> None:
+def _leave_group(consumer: Consumer, deadline: float) -> None:
     """Unsubscribe and poll until the member id is cleared, since librdkafka defers leaving during a rebalance."""
     consumer.unsubscribe()
     while consumer.memberid() and time.monotonic() < deadline:

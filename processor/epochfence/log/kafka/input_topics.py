@@ -15,20 +15,20 @@ from confluent_kafka.admin import AdminClient
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.interface import TooLargeError as TooLargeError
-from epochfence.log.kafka.acls_by_role import may
+from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import (
-    as_person_reads,
-    lost_topic,
-    missing_right,
-    no_answer,
-    to_describe,
-    wait,
+    format_describe_acl,
+    lost_topic_error,
+    missing_acl_error,
+    no_response_error,
+    translate_kafka_error,
+    wait_for_response,
 )
-from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.kafka.errors import UNKNOWN_TOPIC_CODES
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.partition_count import PinnedCount
-from epochfence.log.kafka.topic_facts import describe_topics, descriptions_of, message_limits
+from epochfence.log.kafka.partition_count import PartitionCountResolver
+from epochfence.log.kafka.topic_facts import describe_topics, fetch_message_limits, fetch_topic_descriptions
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
@@ -37,7 +37,7 @@ from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
 
-class Outgoing(NamedTuple):
+class OutgoingRecord(NamedTuple):
     topic: str
     partition: int
     key: bytes
@@ -48,15 +48,15 @@ class Outgoing(NamedTuple):
         return len(self.key) + len(self.value)
 
 
-def sender_partition_count(
+def fetch_sender_partition_count(
     settings: Settings, bootstrap: str, admin: AdminClient, input_counts: Iterable[int]
 ) -> int | None:
     """Return the pinned partition count, or None for a write-only client that cannot describe `decisions`."""
     try:
-        (decisions,) = descriptions_of(admin, [topic_name(settings.topic_prefix, DECISIONS)])
+        (decisions,) = fetch_topic_descriptions(admin, [topic_name(settings.topic_prefix, DECISIONS)])
     except UsageError:
         return None
-    return PinnedCount(admin, reader_config(settings, bootstrap), decisions).count(input_counts)
+    return PartitionCountResolver(admin, reader_config(settings, bootstrap), decisions).resolve(input_counts)
 
 
 class InputTopics:
@@ -71,52 +71,52 @@ class InputTopics:
         if admin is None:
             admin = open_admin(settings, bootstrap)
         self._topics = {name: topic_name(settings.topic_prefix, name) for name in INPUT_TOPICS}
-        wanted = list(self._topics.values())
+        topics = list(self._topics.values())
         self._admin = admin
-        self._described = describe_topics(admin, wanted)
-        self._counts: dict[str, int] = {}
-        for topic in wanted:
+        self._description_futures = describe_topics(admin, topics)
+        self._partition_counts: dict[str, int] = {}
+        for topic in topics:
             with suppress(UsageError):  # a missing permission matters only if an event goes to that topic
-                self._count(topic)
+                self._get_partition_count(topic)
         if partition_count is None:
-            partition_count = sender_partition_count(settings, bootstrap, admin, self._counts.values())
+            partition_count = fetch_sender_partition_count(settings, bootstrap, admin, self._partition_counts.values())
         self._pinned_count = partition_count
-        self._writable_s: dict[str, float] = {}
+        self._write_verified_at_s: dict[str, float] = {}
         """Topic -> monotonic time of the last successful WRITE permission check."""
         # Most senders may not read topic configs, and fall back to the default limit.
-        shown = message_limits(admin, wanted)
-        most = INPUT_MESSAGE_MAX_BYTES
-        self._max_bytes = {topic: min(shown.get(topic, most), most) for topic in wanted}
+        limits = fetch_message_limits(admin, topics)
+        max_bytes = INPUT_MESSAGE_MAX_BYTES
+        self._max_bytes = {topic: min(limits.get(topic, max_bytes), max_bytes) for topic in topics}
 
     @property
     def smallest_max_bytes(self) -> int:
         """The lowest record size limit among the four topics."""
         return min(self._max_bytes.values())
 
-    def topic_of(self, kind: type[Event]) -> str:
-        return self._topics[TOPIC_OF_EVENT[kind]]
+    def get_topic(self, event_type: type[Event]) -> str:
+        return self._topics[TOPIC_OF_EVENT[event_type]]
 
-    def is_writable(self, kind: type[Event], within_s: float = math.inf) -> bool:
+    def is_write_verified(self, event_type: type[Event], within_s: float = math.inf) -> bool:
         """Return whether `require_write_access` succeeded in the last `within_s` seconds."""
-        return time.monotonic() - self._writable_s.get(self.topic_of(kind), -math.inf) < within_s
+        return time.monotonic() - self._write_verified_at_s.get(self.get_topic(event_type), -math.inf) < within_s
 
-    def require_right_to_write(self, kind: type[Event]) -> None:
+    def require_write_access(self, event_type: type[Event]) -> None:
         """Raise AccessError unless the cluster grants WRITE on the event type's topic.
 
         Checked up front, because a producer with no write permission at all fails with an obscure error.
         """
-        topic = self.topic_of(kind)
-        if not may(self._admin, "WRITE", topic):
-            raise missing_right(f"write to {topic}", f"WRITE on the topic {topic}")
-        self._writable_s[topic] = time.monotonic()
+        topic = self.get_topic(event_type)
+        if not is_authorized(self._admin, "WRITE", topic):
+            raise missing_acl_error(f"write to {topic}", f"WRITE on the topic {topic}")
+        self._write_verified_at_s[topic] = time.monotonic()
 
-    def outgoing(self, event: Event) -> Outgoing:
+    def build_record(self, event: Event) -> OutgoingRecord:
         """Encode and route an event.
 
         Raises TooLargeError if it is oversized, and UsageError if it cannot be encoded or its topic cannot be
         described.
         """
-        topic = self.topic_of(type(event))
+        topic = self.get_topic(type(event))
         try:
             key = key_of(event.call_id)
             value = encode_event(event)
@@ -124,29 +124,33 @@ class InputTopics:
             # For example an integer over 64 bits, a lone surrogate, or a wrong type.
             raise UsageError(f"the event cannot be written: {error}") from None
         if len(key) + len(value) > INPUT_MESSAGE_MAX_BYTES:
-            raise self._too_large(topic, len(key) + len(value))
-        present_count = self._count(topic)
-        return Outgoing(topic, partition_of(key, self._pinned_count or present_count), key, value)
+            raise self._too_large_error(topic, len(key) + len(value))
+        actual_count = self._get_partition_count(topic)
+        return OutgoingRecord(topic, partition_of(key, self._pinned_count or actual_count), key, value)
 
-    def _count(self, topic: str) -> int:
-        if topic not in self._counts:
-            self._counts[topic] = len(wait(f"describe {topic}", self._described[topic], to_describe(topic)).partitions)
-        return self._counts[topic]
+    def _get_partition_count(self, topic: str) -> int:
+        if topic not in self._partition_counts:
+            self._partition_counts[topic] = len(
+                wait_for_response(
+                    f"describe {topic}", self._description_futures[topic], format_describe_acl(topic)
+                ).partitions
+            )
+        return self._partition_counts[topic]
 
-    def error(self, outgoing: Outgoing, error: KafkaError) -> EpochfenceError:
+    def translate_delivery_error(self, record: OutgoingRecord, error: KafkaError) -> EpochfenceError:
         """Return the error to raise for a failed delivery. A ClusterError is retriable."""
-        topic = outgoing.topic
+        topic = record.topic
         code = error.code()
         # The permission may have been revoked.
-        self._writable_s.pop(topic, None)
+        self._write_verified_at_s.pop(topic, None)
         if code == KafkaError.MSG_SIZE_TOO_LARGE:
-            return self._too_large(topic, outgoing.size)
-        if code in NO_TOPIC:
-            return lost_topic(topic, error.str())
+            return self._too_large_error(topic, record.size)
+        if code in UNKNOWN_TOPIC_CODES:
+            return lost_topic_error(topic, error.str())
         if code == KafkaError._MSG_TIMED_OUT:
-            return no_answer(f"write to {topic}", "no acknowledgement in time. The event may be in the log")
-        return as_person_reads(f"write to {topic}", error, f"WRITE on the topic {topic}")
+            return no_response_error(f"write to {topic}", "no acknowledgement in time. The event may be in the log")
+        return translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}")
 
-    def _too_large(self, topic: str, size: int) -> TooLargeError:
+    def _too_large_error(self, topic: str, size: int) -> TooLargeError:
         limit = self._max_bytes[topic]
         return TooLargeError(f"the event has {size:,} bytes, more than {topic} allows ({limit:,} with its framing)")

@@ -20,13 +20,13 @@ from epochfence.logger import Log
 
 log = Log()
 
-_IS_IN_MS = 1e11
+_MILLISECONDS_THRESHOLD = 1e11
 """Larger expiry times are in milliseconds, as from Amazon's signer. In seconds, this would be the year 5138."""
-_FRESH_AT_MOST_S = 300.0
+_MAX_TOKEN_AGE_S = 300.0
 """Renew even long-lived tokens after this time, since they may have been revoked."""
 _RENEWAL_WAIT_S = 1.0
 _RETRY_S = 5.0
-_MARGIN_S = 1.0
+_EXPIRY_MARGIN_S = 1.0
 """librdkafka rejects a token that has expired by the time it is handed over."""
 
 
@@ -55,12 +55,12 @@ class TokenProvider:
         not stop the processor. Raise AccessError for an invalid return value.
         """
         try:
-            given = self._function()
+            result = self._function()
         except Exception as error:  # noqa: BLE001 - as above. Its text may hold a secret
             raise ClusterError(f"token_provider: {self._name} has raised {type(error).__name__}") from None
-        match given:
+        match result:
             case [str(token), int(expires) | float(expires)] if token:
-                expires_s = expires / 1000 if expires > _IS_IN_MS else float(expires)
+                expires_s = expires / 1000 if expires > _MILLISECONDS_THRESHOLD else float(expires)
                 if expires_s > time.time():
                     return token, expires_s
         raise AccessError(
@@ -76,14 +76,14 @@ class TokenCache:
 
     def __init__(self, provider: Callable[[], tuple[str, float]]) -> None:
         self._provider = provider
-        self._token = ("", 0.0)
+        self._token_and_expiry = ("", 0.0)
         self._renew_at_s = 0.0
-        self._forget_threads()
-        os.register_at_fork(after_in_child=self._forget_threads)
+        self._reset_thread_state()
+        os.register_at_fork(after_in_child=self._reset_thread_state)
 
-    def _forget_threads(self) -> None:
+    def _reset_thread_state(self) -> None:
         self._lock = threading.Lock()
-        self._renewal: threading.Thread | None = None
+        self._renewal_thread: threading.Thread | None = None
 
     def __call__(self, config: str | None = None) -> tuple[str, float]:
         """The `oauth_cb` of confluent_kafka. Raises the provider's errors only if there is no valid token."""
@@ -94,38 +94,40 @@ class TokenCache:
                 self._renew_in_background()
             if not self._is_valid():
                 self._fetch()
-            return self._token
+            return self._token_and_expiry
         finally:
             if has_lock:
                 self._lock.release()
 
     def _is_valid(self) -> bool:
-        return time.time() + _MARGIN_S < self._token[1]
+        return time.time() + _EXPIRY_MARGIN_S < self._token_and_expiry[1]
 
     def _fetch(self) -> None:
-        self._token = self._provider()
+        self._token_and_expiry = self._provider()
         now_s = time.time()
-        self._renew_at_s = now_s + min((self._token[1] - now_s) / 2, _FRESH_AT_MOST_S)
+        self._renew_at_s = now_s + min((self._token_and_expiry[1] - now_s) / 2, _MAX_TOKEN_AGE_S)
 
     def _renew_in_background(self) -> None:
         """Wait only briefly for the new token, because a service that is down may hang."""
-        if self._renewal is not None and self._renewal.is_alive():
+        if self._renewal_thread is not None and self._renewal_thread.is_alive():
             return
-        self._renewal = threading.Thread(target=self._renew, name="epochfence-token", daemon=True)
+        self._renewal_thread = threading.Thread(target=self._renew, name="epochfence-token", daemon=True)
         with suppress(RuntimeError):  # Python starts no thread while it exits
-            self._renewal.start()
-            self._renewal.join(_RENEWAL_WAIT_S)
+            self._renewal_thread.start()
+            self._renewal_thread.join(_RENEWAL_WAIT_S)
 
     def _renew(self) -> None:
         try:
             self._fetch()
         except (AccessError, ClusterError) as error:
             self._renew_at_s = time.time() + _RETRY_S
-            log.warning("the token was not renewed", why=str(error), valid_for_s=round(self._token[1] - time.time()))
+            log.warning(
+                "the token was not renewed", why=str(error), valid_for_s=round(self._token_and_expiry[1] - time.time())
+            )
 
 
 @cache
-def token_provider(name: str) -> TokenCache:
+def get_token_cache(name: str) -> TokenCache:
     """Return the shared cache for this provider. Fetches a token eagerly, since librdkafka would hide the error."""
     if tuple(map(int, re.findall(r"\d+", str(confluent_kafka.__version__))[:2])) < (2, 13):
         # Older releases ask for a token only during a poll, and admin clients and idle clients never poll.

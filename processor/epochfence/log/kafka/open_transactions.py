@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.oauth_tokens import token_provider
+from epochfence.log.kafka.oauth_tokens import get_token_cache
 from epochfence.settings import Settings
 
 _TIMEOUT_MS = 10_000
-_KNOWN = {
+_KAFKA_PYTHON_OPTIONS = {
     "security.protocol": "security_protocol",
     "sasl.mechanism": "sasl_mechanism",
     "sasl.mechanisms": "sasl_mechanism",
@@ -30,7 +30,7 @@ _KNOWN = {
     "ssl.crl.location": "ssl_crlfile",
     "sasl.kerberos.service.name": "sasl_kerberos_service_name",
 }
-_SECURITY = ("security.", "sasl.", "ssl.")
+_SECURITY_PREFIXES = ("security.", "sasl.", "ssl.")
 
 
 class OpenTransaction(NamedTuple):
@@ -61,33 +61,33 @@ class CannotAskError(Exception):
     """The cluster cannot be queried for its transactions."""
 
 
-def security_of(kafka: dict[str, Any]) -> dict[str, Any]:
+def translate_security_config(kafka: dict[str, Any]) -> dict[str, Any]:
     """Convert librdkafka security settings to kafka-python's. Raises CannotAskError for an unsupported one."""
     translated: dict[str, Any] = {}
     for name, value in kafka.items():
-        if name in _KNOWN:
+        if name in _KAFKA_PYTHON_OPTIONS:
             if name == "security.protocol":
-                translated[_KNOWN[name]] = value.upper()
+                translated[_KAFKA_PYTHON_OPTIONS[name]] = value.upper()
             else:
-                translated[_KNOWN[name]] = value
+                translated[_KAFKA_PYTHON_OPTIONS[name]] = value
         elif name == "ssl.endpoint.identification.algorithm":
             translated["ssl_check_hostname"] = value == "https"
-        elif name.startswith(_SECURITY):
+        elif name.startswith(_SECURITY_PREFIXES):
             raise CannotAskError(f"{name} under [kafka] cannot be used for it")
     return translated
 
 
-def _tokens_of(settings: Settings) -> dict[str, Any]:
+def _build_oauth_config(settings: Settings) -> dict[str, Any]:
     if settings.token_provider is None:
         return {}
     from kafka.net.sasl.oauth import AbstractTokenProvider
 
-    provider = token_provider(settings.token_provider)
-    tokens = type("Tokens", (AbstractTokenProvider,), {"token": lambda self: provider()[0]})()
-    return {"security_protocol": "SASL_SSL", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": tokens}
+    provider = get_token_cache(settings.token_provider)
+    adapter = type("Tokens", (AbstractTokenProvider,), {"token": lambda self: provider()[0]})()
+    return {"security_protocol": "SASL_SSL", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": adapter}
 
 
-class TransactionWitness:
+class TransactionInspector:
     """Wraps a kafka-python admin client. Raises CannotAskError if the brokers do not respond."""
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
@@ -97,7 +97,7 @@ class TransactionWitness:
         import kafka.errors
 
         self._kafka: Any = kafka
-        self._error: type[Exception] = self._kafka.errors.KafkaError
+        self._kafka_error: type[Exception] = self._kafka.errors.KafkaError
         logging.getLogger("kafka").addHandler(logging.NullHandler())
         logging.getLogger("kafka").propagate = False
         try:
@@ -106,103 +106,118 @@ class TransactionWitness:
                 client_id="epochfence-doctor",
                 request_timeout_ms=_TIMEOUT_MS,
                 bootstrap_timeout_ms=_TIMEOUT_MS,
-                **_tokens_of(settings) | security_of(settings.kafka),
+                **_build_oauth_config(settings) | translate_security_config(settings.kafka),
             )
-        except (self._error, OSError, ValueError) as error:
-            raise CannotAskError(_short(error)) from None
+        except (self._kafka_error, OSError, ValueError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
         self._prefix = settings.topic_prefix
 
-    def __enter__(self) -> "TransactionWitness":
+    def __enter__(self) -> "TransactionInspector":
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(self._error, OSError):
+        with suppress(self._kafka_error, OSError):
             self._admin.close()
 
-    def open_on(self, places: Iterable[TopicPartition]) -> list[OpenTransaction]:
+    def list_open_transactions(self, partitions: Iterable[TopicPartition]) -> list[OpenTransaction]:
         """Return the transactions open on these partitions. Raises AccessError if the processors' ids are hidden."""
-        asked = [self._kafka.TopicPartition(place.topic, place.partition) for place in places]
+        requested = [self._kafka.TopicPartition(partition.topic, partition.partition) for partition in partitions]
         try:
-            producers = self._admin.describe_producers(asked)
-            if not self._may_see(f"{self._prefix}doctor"):
-                needs = f"DESCRIBE on the transactional id {self._prefix}*"
-                raise AccessError(f"the processors' transactions cannot be seen: the right {needs} is missing")
+            producers = self._admin.describe_producers(requested)
+            if not self._can_describe(f"{self._prefix}doctor"):
+                required_acl = f"DESCRIBE on the transactional id {self._prefix}*"
+                raise AccessError(f"the processors' transactions cannot be seen: the right {required_acl} is missing")
             open_producers = [
-                (place, producer)
-                for place, state in producers.items()
+                (partition, producer)
+                for partition, state in producers.items()
                 for producer in state.active_producers
                 if producer.current_transaction_start_offset >= 0
             ]
             if not open_producers:
                 return []
-            named = self._transactional_ids({producer.producer_id for _, producer in open_producers})
-            wanted = {named[producer.producer_id] for _, producer in open_producers if producer.producer_id in named}
-            described = self._admin.describe_transactions(wanted) if wanted else {}
+            id_by_producer = self._fetch_transactional_ids({producer.producer_id for _, producer in open_producers})
+            transactional_ids = {
+                id_by_producer[producer.producer_id]
+                for _, producer in open_producers
+                if producer.producer_id in id_by_producer
+            }
+            descriptions = self._admin.describe_transactions(transactional_ids) if transactional_ids else {}
             # Access to a random id implies a wildcard ACL.
-            sees_all = self._may_see(f"{uuid.uuid4()}")
-        except (self._error, OSError) as error:
-            raise CannotAskError(_short(error)) from None
-        return [_open(place, producer, named, described, sees_all) for place, producer in open_producers]
+            can_describe_all = self._can_describe(f"{uuid.uuid4()}")
+        except (self._kafka_error, OSError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
+        return [
+            _build_open_transaction(partition, producer, id_by_producer, descriptions, can_describe_all)
+            for partition, producer in open_producers
+        ]
 
-    def oldest_producers(self, places: Iterable[tuple[str, int]]) -> dict[tuple[str, int], tuple[int, str]]:
+    def find_oldest_producers(self, partitions: Iterable[tuple[str, int]]) -> dict[tuple[str, int], tuple[int, str]]:
         """Map each (topic, partition) to the (producer id, transactional id) of its oldest open transaction.
 
         Requires READ on the topic. The transactional id is empty if this client may not describe it.
         """
         try:
-            states = self._admin.describe_producers([self._kafka.TopicPartition(*place) for place in places])
-        except (self._error, OSError) as error:
-            raise CannotAskError(_short(error)) from None
+            states = self._admin.describe_producers(
+                [self._kafka.TopicPartition(*partition) for partition in partitions]
+            )
+        except (self._kafka_error, OSError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
         oldest: dict[tuple[str, int], int] = {}
-        for place, state in states.items():
-            starts = [(one.current_transaction_start_offset, one.producer_id) for one in state.active_producers]
-            if opened := [(offset, producer_id) for offset, producer_id in starts if offset >= 0]:
-                oldest[place.topic, place.partition] = min(opened)[1]
-        named: dict[int, str] = {}
-        with suppress(self._error, OSError):  # it asks every broker, and one may be down
-            named = self._transactional_ids(set(oldest.values()))
-        return {place: (producer_id, named.get(producer_id, "")) for place, producer_id in oldest.items()}
+        for partition, state in states.items():
+            starts = [
+                (producer.current_transaction_start_offset, producer.producer_id) for producer in state.active_producers
+            ]
+            if open_starts := [(offset, producer_id) for offset, producer_id in starts if offset >= 0]:
+                oldest[partition.topic, partition.partition] = min(open_starts)[1]
+        id_by_producer: dict[int, str] = {}
+        with suppress(self._kafka_error, OSError):  # it asks every broker, and one may be down
+            id_by_producer = self._fetch_transactional_ids(set(oldest.values()))
+        return {
+            partition: (producer_id, id_by_producer.get(producer_id, "")) for partition, producer_id in oldest.items()
+        }
 
-    def _transactional_ids(self, producer_ids: set[int]) -> dict[int, str]:
+    def _fetch_transactional_ids(self, producer_ids: set[int]) -> dict[int, str]:
         if not producer_ids:
             return {}
         by_broker = self._admin.list_transactions(producer_id_filters=sorted(producer_ids))
-        return {listed.producer_id: listed.transactional_id for of_broker in by_broker.values() for listed in of_broker}
+        return {
+            listing.producer_id: listing.transactional_id for listings in by_broker.values() for listing in listings
+        }
 
-    def newest_requests(self, broker: int) -> dict[int, int]:
+    def fetch_max_api_versions(self, broker: int) -> dict[int, int]:
         """Return the broker's highest supported version for each API key."""
         try:
-            known = self._admin.get_broker_version_data(broker).api_versions
-        except (self._error, OSError) as error:
-            raise CannotAskError(_short(error)) from None
-        return {int(key): versions[1] for key, versions in known.items()}
+            api_versions = self._admin.get_broker_version_data(broker).api_versions
+        except (self._kafka_error, OSError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
+        return {int(key): versions[1] for key, versions in api_versions.items()}
 
     def has_coordinator(self) -> bool:
         """False if the cluster says that it has no coordinator for transactions."""
         try:
-            self._may_see(f"{self._prefix}doctor")
-        except (self._error, OSError) as error:
+            self._can_describe(f"{self._prefix}doctor")
+        except (self._kafka_error, OSError) as error:
             return not isinstance(error, self._kafka.errors.CoordinatorNotAvailableError)
         return True
 
-    def quotas(self) -> list[Quota]:
+    def fetch_quotas(self) -> list[Quota]:
         """Return the client quotas, or an empty list on failure. Requires DESCRIBE_CONFIGS on the cluster."""
         from kafka.protocol.admin import DescribeClientQuotasRequest
 
         try:
             manager = self._admin._manager  # the library has this request, but no method for it
-            answer = manager.run(manager.send, DescribeClientQuotasRequest(components=[], strict=False))
-        except (self._error, OSError, AttributeError):
+            response = manager.run(manager.send, DescribeClientQuotasRequest(components=[], strict=False))
+        except (self._kafka_error, OSError, AttributeError):
             return []
         return [
             Quota(
                 {part.entity_type: part.entity_name for part in entry.entity},
                 {limit.key: limit.value for limit in entry.values},
             )
-            for entry in answer.entries or ()
+            for entry in response.entries or ()
         ]
 
-    def _may_see(self, transactional_id: str) -> bool:
+    def _can_describe(self, transactional_id: str) -> bool:
         try:
             self._admin.describe_transactions([transactional_id])
         except self._kafka.errors.TransactionalIdNotFoundError:
@@ -212,33 +227,33 @@ class TransactionWitness:
         return True
 
 
-def _open(
-    place: Any, producer: Any, named: dict[int, str], described: dict[str, Any], sees_all: bool
+def _build_open_transaction(
+    partition: Any, producer: Any, id_by_producer: dict[int, str], descriptions: dict[str, Any], can_describe_all: bool
 ) -> OpenTransaction:
     """Combine a partition's producer state with the coordinator's description of the transaction."""
-    transactional_id = named.get(producer.producer_id)
+    transactional_id = id_by_producer.get(producer.producer_id)
     transaction = None
     if transactional_id is not None:
-        transaction = described.get(transactional_id)
-    is_open = transaction is not None and place in transaction.topic_partitions
+        transaction = descriptions.get(transactional_id)
+    is_open = transaction is not None and partition in transaction.topic_partitions
     since_ms = transaction.transaction_start_time_ms if transaction is not None and is_open else producer.last_timestamp
     # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
-    is_last = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
+    is_latest = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
     return OpenTransaction(
-        place.topic,
-        place.partition,
+        partition.topic,
+        partition.partition,
         producer.producer_id,
         producer.current_transaction_start_offset,
         transactional_id,
         since_ms,
         transaction.transaction_timeout_ms if transaction is not None else None,
-        not is_open and (transactional_id is not None or sees_all),
-        transaction.state.value if transaction is not None and is_last else "",
+        not is_open and (transactional_id is not None or can_describe_all),
+        transaction.state.value if transaction is not None and is_latest else "",
     )
 
 
-def _short(error: Exception) -> str:
-    said = str(error).splitlines()[0] if str(error) else ""
-    if said:
-        return f"{type(error).__name__}: {said}"
+def _summarize_error(error: Exception) -> str:
+    first_line = str(error).splitlines()[0] if str(error) else ""
+    if first_line:
+        return f"{type(error).__name__}: {first_line}"
     return type(error).__name__

@@ -17,8 +17,8 @@ from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
-from epochfence.log.kafka.oauth_tokens import token_provider
-from epochfence.log.topics import BESIDE_BODIES_BYTES, needed_message_bytes
+from epochfence.log.kafka.oauth_tokens import get_token_cache
+from epochfence.log.topics import RECORD_OVERHEAD_BYTES, required_message_bytes
 from epochfence.logger import PrintableLines
 from epochfence.settings import Settings
 
@@ -32,23 +32,23 @@ LIBRDKAFKA_LOGGER.addFilter(PrintableLines())
 MEBIBYTE = 1 << 20
 OUTPUT_MESSAGE_MAX_BYTES = 8 * MEBIBYTE
 """Largest record of `decisions` and `epoch-table`, as in topics/*.yaml: one may hold three bodies."""
-IDLE_MS = 20_000
+MAX_IDLE_MS = 20_000
 """A connection that was idle for this time is not used again. Load balancers commonly drop one after 30 s or more."""
 CONNECT_TIMEOUT_MS = 5_000
 REQUEST_TIMEOUT_MS = 10_000
 """A frozen broker keeps its connections open, so clients look for the new leader only after this timeout."""
 RACK = "client.rack"
 
-_BY_SETTING = "set {} instead"
-_CORRECTNESS = "exactly-once and the fence depend on it"
+_USE_SETTING_HINT = "set {} instead"
+_CORRECTNESS_HINT = "exactly-once and the fence depend on it"
 PROTECTED: Mapping[str, str] = {
-    "bootstrap.servers": _BY_SETTING.format("bootstrap_servers"),
-    "metadata.broker.list": _BY_SETTING.format("bootstrap_servers"),
-    "group.id": _BY_SETTING.format("topic_prefix"),
-    "group.instance.id": _BY_SETTING.format("slot"),
-    "transactional.id": _BY_SETTING.format("topic_prefix and slot"),
-    "transaction.timeout.ms": _BY_SETTING.format("transaction_timeout_ms"),
-    "session.timeout.ms": _BY_SETTING.format("session_timeout_ms"),
+    "bootstrap.servers": _USE_SETTING_HINT.format("bootstrap_servers"),
+    "metadata.broker.list": _USE_SETTING_HINT.format("bootstrap_servers"),
+    "group.id": _USE_SETTING_HINT.format("topic_prefix"),
+    "group.instance.id": _USE_SETTING_HINT.format("slot"),
+    "transactional.id": _USE_SETTING_HINT.format("topic_prefix and slot"),
+    "transaction.timeout.ms": _USE_SETTING_HINT.format("transaction_timeout_ms"),
+    "session.timeout.ms": _USE_SETTING_HINT.format("session_timeout_ms"),
     # This property holds others, which would not be checked.
     "default.topic.config": "set each property by its own name",
     # A simulated broker that shows aborted records and accepts the commit of a fenced producer.
@@ -76,13 +76,13 @@ PROTECTED: Mapping[str, str] = {
         "partition.assignment.strategy",
         "partitioner",
     ),
-    _CORRECTNESS,
+    _CORRECTNESS_HINT,
 )
 """Properties that `[kafka]` must not contain, each with the text for its error."""
 
 
 def admin_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_NO_IDLE_CONNECTIONS}, fixed={})
+    return _merge_config(settings, bootstrap, tuned={**_SHORT_TIMEOUTS, **_NO_IDLE_CONNECTIONS}, fixed={})
 
 
 def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
@@ -92,7 +92,7 @@ def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
         # librdkafka needs a name even without a group. No offset is ever committed under it.
         "group.id": f"{settings.topic_prefix}reader",
     }
-    return _own_consumer_config(settings, bootstrap, tuned=_NO_IDLE_CONNECTIONS, fixed=fixed)
+    return _internal_consumer_config(settings, bootstrap, tuned=_NO_IDLE_CONNECTIONS, fixed=fixed)
 
 
 def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) -> dict[str, Any]:
@@ -104,7 +104,7 @@ def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) ->
     }
 
 
-def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dict[str, Any]:
+def group_reader_config(settings: Settings, bootstrap: str, group: str) -> dict[str, Any]:
     """Configure a consumer that shares partitions within a group, but stores its positions outside Kafka."""
     fixed = {
         **_READ_COMMITTED,
@@ -117,10 +117,10 @@ def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dic
         # Between two polls there may be a transaction with a slow database. A slower reader only loses its partitions.
         "max.poll.interval.ms": max(300_000, settings.session_timeout_ms),
     }
-    return _own_consumer_config(settings, bootstrap, tuned={}, fixed=fixed)
+    return _internal_consumer_config(settings, bootstrap, tuned={}, fixed=fixed)
 
 
-def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> dict[str, Any]:
+def user_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> dict[str, Any]:
     """Configure an application's own consumer, which commits offsets to its group."""
     fixed = {
         "group.id": group_id,
@@ -131,7 +131,7 @@ def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> 
         "check.crcs": True,
         "allow.auto.create.topics": False,
     }
-    return _merge(settings, bootstrap, tuned=_consumer_defaults(settings), fixed=fixed)
+    return _merge_config(settings, bootstrap, tuned=_consumer_defaults(settings), fixed=fixed)
 
 
 def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> dict[str, Any]:
@@ -155,7 +155,7 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
         # interval is safe: heartbeats continue without polls, and a hung transaction times out.
         "max.poll.interval.ms": max(900_000, settings.session_timeout_ms, 2 * settings.transaction_timeout_ms),
     }
-    return _own_consumer_config(settings, bootstrap, tuned=_SHORT_READ_AHEAD, fixed=fixed)
+    return _internal_consumer_config(settings, bootstrap, tuned=_SHORT_READ_AHEAD, fixed=fixed)
 
 
 def processor_producer_config(
@@ -171,7 +171,7 @@ def processor_producer_config(
         # A commit flushes at once, so lingering does not delay it. 5 ms fill the batches while a transaction grows.
         "linger.ms": 5,
         # A topic's limit is for a whole batch, and librdkafka does not split one that the broker refuses.
-        "batch.size": min(1_000_000, (topic_limit_bytes or needed_message_bytes(settings.max_body_bytes)) * 7 // 8),
+        "batch.size": min(1_000_000, (topic_limit_bytes or required_message_bytes(settings.max_body_bytes)) * 7 // 8),
         "compression.type": "lz4",
         # A new transaction often has to retry while the coordinator writes the previous one's markers. The default
         # backoff of 100 ms would dominate latency (p90 of send_offsets: 108 ms, against 13 ms with a 5 ms backoff). The
@@ -182,7 +182,7 @@ def processor_producer_config(
         "queue.buffering.max.kbytes": 262_144,
     }
     fixed = {
-        **_ACKNOWLEDGED_BY_ALL,
+        **_DURABLE_PRODUCER,
         # The id comes from the slot's name, so a restart ends the open transaction of the dead process at once. With a
         # random id all readers would wait for its timeout.
         "transactional.id": f"{settings.topic_prefix}{slot}",
@@ -193,17 +193,17 @@ def processor_producer_config(
         "log_level": 6,
         "log.connection.close": True,
     }
-    return _merge(settings, bootstrap, tuned=tuned, fixed=fixed)
+    return _merge_config(settings, bootstrap, tuned=tuned, fixed=fixed)
 
 
 def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure an idempotent producer for events and schemas."""
     tuned = {
-        **_QUICK_TO_FAIL,
+        **_SHORT_TIMEOUTS,
         **_NO_IDLE_CONNECTIONS,
         "linger.ms": 5,
         # A batch of this size fits into every topic that `topics check` accepts.
-        "batch.size": BESIDE_BODIES_BYTES,
+        "batch.size": RECORD_OVERHEAD_BYTES,
         "compression.type": "lz4",
         # After this time the send has failed, and the caller gets an error.
         "delivery.timeout.ms": 30_000,
@@ -211,11 +211,11 @@ def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
         "queue.buffering.max.kbytes": 65_536,
     }
     fixed = {
-        **_ACKNOWLEDGED_BY_ALL,
+        **_DURABLE_PRODUCER,
         # This limit is for the record before compression. The topic's own limit is for the compressed batch.
         "message.max.bytes": INPUT_MESSAGE_MAX_BYTES,
     }
-    return _merge(settings, bootstrap, tuned=tuned, fixed=fixed)
+    return _merge_config(settings, bootstrap, tuned=tuned, fixed=fixed)
 
 
 def decision_publisher_config(settings: Settings, bootstrap: str, batch_bytes: int) -> dict[str, Any]:
@@ -259,7 +259,7 @@ def import_gap_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     }
 
 
-def waiting_sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+def low_latency_sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure a sender that does not linger, for clients that wait for each event's decision."""
     # Events that are sent at the same moment still share a batch, because the queue is emptied at once.
     return {**sender_config(settings, bootstrap), "linger.ms": settings.kafka.get("linger.ms", 0)}
@@ -270,37 +270,41 @@ def lookup_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return {**reader_config(settings, bootstrap), "queued.min.messages": 1, "fetch.message.max.bytes": 65_536}
 
 
-_sound: set[int] = set()
+_working_config_hashes: set[int] = set()
 
 
-def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]) -> Client:
+def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[str, Any]) -> Client:
     """Create a confluent_kafka client.
 
     Raises UsageError if librdkafka rejects the config. Raises the retriable ClusterError instead if the machine is out
     of memory, threads or files, or if the same config has worked before in this process.
     """
     # Leave out the logger and callbacks, whose identity differs between calls.
-    plain = [(name, str(value)) for name, value in config.items() if name != "logger" and not callable(value)]
-    known = hash(tuple(sorted(plain)))
+    comparable = [(name, str(value)) for name, value in config.items() if name != "logger" and not callable(value)]
+    config_hash = hash(tuple(sorted(comparable)))
     try:
-        client = kind(config)
+        client = client_class(config)
     except KafkaException as error:
         reason = error.args[0]
-        said = " ".join(reason.str().split())
-        if "OAuth token not set" in said:
+        message = " ".join(reason.str().split())
+        if "OAuth token not set" in message:
             raise ClusterError(
                 "token_provider has given no token within 10 s: check the service that it asks"
             ) from None
-        if known in _sound or reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in said:
-            raise ClusterError(f"a Kafka client could not be opened on this machine: {said}") from None
-        raise UsageError(f"the settings under [kafka] do not fit: {said}") from None
+        if (
+            config_hash in _working_config_hashes
+            or reason.code() == KafkaError._CRIT_SYS_RESOURCE
+            or "Failed to create thread" in message
+        ):
+            raise ClusterError(f"a Kafka client could not be opened on this machine: {message}") from None
+        raise UsageError(f"the settings under [kafka] do not fit: {message}") from None
     except (TypeError, ValueError) as error:  # a value of a wrong type, such as a list
         raise UsageError(f"the settings under [kafka] do not fit: {error}") from None
-    _sound.add(known)
+    _working_config_hashes.add(config_hash)
     return client
 
 
-_QUICK_TO_FAIL = {
+_SHORT_TIMEOUTS = {
     # The defaults (30 s to connect, 60 s per request) are too long with a frozen broker or an interactive user.
     "socket.connection.setup.timeout.ms": CONNECT_TIMEOUT_MS,
     "socket.timeout.ms": REQUEST_TIMEOUT_MS,
@@ -309,7 +313,7 @@ _QUICK_TO_FAIL = {
 _NO_IDLE_CONNECTIONS = {
     # Load balancers and firewalls may silently drop idle connections, making the next request time out. Not used for
     # group members, whose connections can be idle for longer during a rebalance.
-    "connections.max.idle.ms": IDLE_MS,
+    "connections.max.idle.ms": MAX_IDLE_MS,
 }
 
 _READ_COMMITTED = {
@@ -350,7 +354,7 @@ _SHORT_READ_AHEAD = {
     "fetch.message.max.bytes": 256 << 10,
 }
 
-_ACKNOWLEDGED_BY_ALL = {
+_DURABLE_PRODUCER = {
     # Wait until min.insync.replicas copies have the record. Retries neither repeat nor reorder it.
     "acks": "all",
     "enable.idempotence": True,
@@ -363,7 +367,7 @@ _ACKNOWLEDGED_BY_ALL = {
 
 def _consumer_defaults(settings: Settings) -> dict[str, Any]:
     """Return the default timeouts and fetch sizes. JoinGroup, SyncGroup and heartbeats have their own timeouts."""
-    defaults = {**_QUICK_TO_FAIL, **_BOUNDED_FETCH}
+    defaults = {**_SHORT_TIMEOUTS, **_BOUNDED_FETCH}
     fetch_wait_ms = str(settings.kafka.get("fetch.wait.max.ms", ""))
     if fetch_wait_ms.isdecimal():
         # Other requests queue behind a long-polling fetch. librdkafka wants a timeout 1 s longer, and at most 300 s.
@@ -371,17 +375,19 @@ def _consumer_defaults(settings: Settings) -> dict[str, Any]:
     return defaults
 
 
-def _own_consumer_config(
+def _internal_consumer_config(
     settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]
 ) -> dict[str, Any]:
     """Build a consumer config that always reads from partition leaders."""
-    config = _merge(settings, bootstrap, tuned={**_consumer_defaults(settings), **tuned}, fixed=fixed)
+    config = _merge_config(settings, bootstrap, tuned={**_consumer_defaults(settings), **tuned}, fixed=fixed)
     # client.rack enables follower fetching, and a lagging or frozen follower would report a stale end offset.
     config.pop(RACK, None)
     return config
 
 
-def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]) -> dict[str, Any]:
+def _merge_config(
+    settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]
+) -> dict[str, Any]:
     for name, value in settings.kafka.items():
         if name in PROTECTED and (name, value) != ("bootstrap.servers", bootstrap):
             raise UsageError(f"[kafka] must not set {name}: {PROTECTED[name]}")
@@ -389,17 +395,17 @@ def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: 
         mechanism = settings.kafka.get("sasl.mechanism", settings.kafka.get("sasl.mechanisms", "OAUTHBEARER"))
         if mechanism != "OAUTHBEARER":
             raise UsageError(f"token_provider needs sasl.mechanism OAUTHBEARER, but [kafka] names {mechanism}")
-        tokens = {"sasl.mechanism": mechanism, "oauth_cb": token_provider(settings.token_provider)}
-        tuned = {**tuned, "security.protocol": "SASL_SSL", **tokens}
+        oauth_config = {"sasl.mechanism": mechanism, "oauth_cb": get_token_cache(settings.token_provider)}
+        tuned = {**tuned, "security.protocol": "SASL_SSL", **oauth_config}
     # Drop producer-only compression options for consumers, which would log a warning about them.
-    theirs = {
+    user_config = {
         name: value
         for name, value in settings.kafka.items()
         if not ("group.id" in fixed and name.startswith("compression."))
     }
     return {
         **tuned,
-        **theirs,
+        **user_config,
         **fixed,
         "bootstrap.servers": bootstrap,
         "logger": LIBRDKAFKA_LOGGER,

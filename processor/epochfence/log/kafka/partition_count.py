@@ -20,8 +20,8 @@ from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPa
 from confluent_kafka.admin import AdminClient, OffsetSpec, TopicDescription
 
 from epochfence.errors import AccessError, LogError
-from epochfence.log.interface import Bounds, further_back
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, list_offsets, no_answer
+from epochfence.log.interface import Bounds, iter_search_starts
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, list_offsets, no_response_error
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
@@ -31,49 +31,49 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import schema_key
 
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-_LAST_OFFSETS = 2
+_TAIL_OFFSETS = 2
 """A partition of `decisions` normally ends with a checkpoint and a commit marker."""
 _READ_TIMEOUT_S = 30.0
 
 
-def pin_record(decisions: TopicDescription, count: int) -> tuple[str, str]:
+def build_pin_record(decisions: TopicDescription, count: int) -> tuple[str, str]:
     """Return the pin record's (key, value). The key does not depend on the count."""
     name = f"PartitionCount_{str(decisions.topic_id).encode().hex()}"
     text = json.dumps({"type": "record", "name": name, "namespace": "epochfence", "fields": [], "partitions": count})
     return schema_key(text), text
 
 
-class PinnedCount:
+class PartitionCountResolver:
     """Resolves the count for one log. The constructor queries the cluster and may raise ClusterError."""
 
     def __init__(self, admin: AdminClient, reader_config: Mapping[str, Any], decisions: TopicDescription) -> None:
         self._admin = admin
         self._reader_config = reader_config
         self._decisions = decisions
-        asked = {TopicPartition(decisions.name, number): _LATEST for number in range(len(decisions.partitions))}
-        ends = list_offsets(f"ask for the offsets of {decisions.name}", admin, asked, IsolationLevel.READ_COMMITTED)
-        self._stable_ends = {place.partition: end for place, end in ends.items() if end > 0}
+        specs = {TopicPartition(decisions.name, partition): _LATEST for partition in range(len(decisions.partitions))}
+        ends = list_offsets(f"ask for the offsets of {decisions.name}", admin, specs, IsolationLevel.READ_COMMITTED)
+        self._stable_offsets = {topic_partition.partition: end for topic_partition, end in ends.items() if end > 0}
         self.checkpoint = self._find_checkpoint()
         """A recent checkpoint from the first partition that has one. None if there is none or access is denied."""
 
     @property
     def is_new_log(self) -> bool:
         """Whether `decisions` has never had a committed record."""
-        return not self._stable_ends
+        return not self._stable_offsets
 
-    def count(self, other_topics: Iterable[int] = ()) -> int:
+    def resolve(self, other_topic_counts: Iterable[int] = ()) -> int:
         """Return the pinned count. The other topics' current partition counts are used only as a last resort."""
         if self.checkpoint is not None:
             return self.checkpoint.partition_count
-        return self.read_pin() or min([len(self._decisions.partitions), *other_topics])
+        return self.read_pin() or min([len(self._decisions.partitions), *other_topic_counts])
 
     def read_pin(self) -> int | None:
         """Return the pin record's count, or None if there is no such record or access is denied."""
         topic = self._decisions.name.removesuffix(DECISIONS) + SCHEMAS
-        described = self._admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
-        if failed_with(described, KafkaError.UNKNOWN_TOPIC_OR_PART):
+        future = self._admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)[topic]
+        if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
             return None
-        key, _ = pin_record(self._decisions, 0)
+        key, _ = build_pin_record(self._decisions, 0)
         try:
             text = read_schemas(self._admin, self._reader_config, topic).get(key)
         except AccessError:
@@ -90,34 +90,38 @@ class PinnedCount:
         """Return whether all non-empty partitions end in a data record, which suggests a mirrored copy."""
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:
-            for number, end in self._stable_ends.items():
-                history = KafkaHistory(number, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s)
+            for partition, end in self._stable_offsets.items():
+                history = KafkaHistory(
+                    partition, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s
+                )
                 if not list(history.read(self._decisions.name, end - 1, end)):
                     return False
         except Stopped:
-            raise no_answer(f"read {self._decisions.name}", "its end did not come in time") from None
+            raise no_response_error(f"read {self._decisions.name}", "its end did not come in time") from None
         return True
 
     def _find_checkpoint(self) -> Checkpoint | None:
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:
-            for number, end in sorted(self._stable_ends.items()):
-                history = KafkaHistory(number, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s)
-                checkpoint = self._checkpoint_before(history, end)
+            for partition, end in sorted(self._stable_offsets.items()):
+                history = KafkaHistory(
+                    partition, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s
+                )
+                checkpoint = self._find_checkpoint_before(history, end)
                 if checkpoint is not None:
                     return checkpoint
         except AccessError:
             return None
         except Stopped:
-            raise no_answer(f"read {self._decisions.name}", "no checkpoint came in time") from None
+            raise no_response_error(f"read {self._decisions.name}", "no checkpoint came in time") from None
         return None
 
-    def _checkpoint_before(self, history: KafkaHistory, end: int) -> Checkpoint | None:
+    def _find_checkpoint_before(self, history: KafkaHistory, end: int) -> Checkpoint | None:
         """Search backward for any checkpoint. Even one from a superseded transaction has the right count."""
         topic = self._decisions.name
         decoder = OutputDecoder(NoLookup())
         earliest = history.bounds(topic).earliest
-        for start in (max(earliest, end - _LAST_OFFSETS), *further_back(Bounds(earliest, end))):
+        for start in (max(earliest, end - _TAIL_OFFSETS), *iter_search_starts(Bounds(earliest, end))):
             for record in history.read(topic, start, end):
                 try:
                     checkpoint = decoder.glance(record.value).checkpoint

@@ -23,14 +23,19 @@ from typing import NamedTuple
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import LogError
-from epochfence.log.committed_decision import NEARBY_BYTES, CommittedDecision, decision_of, newest_of_key
+from epochfence.log.committed_decision import (
+    NEARBY_MAX_BYTES,
+    CommittedDecision,
+    collect_newest_by_key,
+    decode_committed,
+)
 from epochfence.log.interface import Bounds, CommittedRecord, TopicFacts
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, no_answer
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
-from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, committed_record
-from epochfence.log.sealed_range import only_sealed
-from epochfence.log.snapshots import FoundSnapshot, OpenWork, listed_work, newest_snapshot
+from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, to_committed_record
+from epochfence.log.sealed_range import filter_sealed
+from epochfence.log.snapshots import LocatedSnapshot, OpenWork, fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall
 from epochfence.settings import Settings
@@ -40,30 +45,30 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _POLL_S = 0.1
-_SCAN_S = 5.0
-_SNAPSHOT_S = 20.0
-_LAST_OFFSETS = 4_000
-_READ_ON = 60
+_SCAN_TIMEOUT_S = 5.0
+_SNAPSHOT_TIMEOUT_S = 20.0
+_TAIL_OFFSETS = 4_000
+_LINEAR_SCAN_LIMIT = 60
 """Scanning this many decisions is cheaper than another seek."""
-_PLACES = 2_000
-_NEAR = 1_000
+_MAX_ANCHORS = 2_000
+_NEARBY_RECORDS = 1_000
 """The longest gap to scan between requested decisions, and the first step back when searching for a call's opening."""
-_READ_AHEAD = 500
-_KEPT_AHEAD = 2_000
-_AHEAD_BYTES = 4_096
+_PREFETCH_RECORDS = 500
+_PREFETCH_CACHE_SIZE = 2_000
+_MAX_CACHED_RECORD_BYTES = 4_096
 """Bounds the prefetch cache at 8 MB."""
 
 
-class _SeqAtOffset(NamedTuple):
+class _SeqAnchor(NamedTuple):
     seq: int
     offset: int
 
 
-class _DecidedUpTo(NamedTuple):
+class _InputProgress(NamedTuple):
     """A decision's offset, and the offset of the first ToolCall still undecided at that point."""
 
     offset: int
-    tool_calls: int
+    next_tool_call_offset: int
 
 
 class PointLookup:
@@ -73,11 +78,11 @@ class PointLookup:
         self,
         settings: Settings,
         bootstrap: str,
-        facts: TopicFacts,
-        lookup: SchemaLookup,
+        topic_metadata: TopicFacts,
+        schema_lookup: SchemaLookup,
         admin: AdminClient | None = None,
     ) -> None:
-        self._facts = facts
+        self._topic_metadata = topic_metadata
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
         if admin is None:
@@ -86,220 +91,228 @@ class PointLookup:
             self._admin = admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
-        self._places: defaultdict[int, list[_SeqAtOffset]] = defaultdict(list)
+        self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)
         """Per partition, the sorted (seq, offset) pairs seen in earlier searches."""
-        self._tool_calls_ahead: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_KEPT_AHEAD)
+        self._prefetched_tool_calls: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_PREFETCH_CACHE_SIZE)
         """Keyed by (partition, offset)."""
-        self._decoder = OutputDecoder(lookup)
-        self._tool_calls = EventDecoder("tool-calls", lookup)
+        self._decoder = OutputDecoder(schema_lookup)
+        self._decode_tool_call = EventDecoder("tool-calls", schema_lookup)
 
     def close(self) -> None:
         with self._lock:
             for reader in self._readers.values():
                 reader.consumer.close()
 
-    def decision(self, partition: int, seq: int) -> CommittedDecision:
+    def fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
         """Find the decision with this `seq` by interpolation search between known (seq, offset) anchors.
 
         Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         with self._lock:
-            places = self._places[partition]
-            low, high = self._bounds(partition)
-            before, after = _around(places, seq, low, high)
+            anchors = self._anchors[partition]
+            low, high = self._fetch_bounds(partition)
+            before, after = _find_bracketing_anchors(anchors, seq, low, high)
             low = max(low, before.offset)
             if after is not None:
                 high = after.offset
-            for tries in count():
+            for attempt in count():
                 if low >= high:
                     break
                 # Aim slightly early, since scans only go forward. Bisect on every other attempt to bound the worst
                 # case.
-                guess = _guess(seq - _READ_ON // 4, before, after, low, high, halve=tries > 0 and tries % 2 == 0)
-                with closing(self._records(topic, partition, guess)) as records:
+                guess = _estimate_offset(
+                    seq - _LINEAR_SCAN_LIMIT // 4, before, after, low, high, bisect=attempt > 0 and attempt % 2 == 0
+                )
+                with closing(self._read_records(topic, partition, guess)) as records:
                     first = next(records, None)
                     if first is None or first.offset >= high:
                         high = guess
                         continue
-                    place = _SeqAtOffset(decision_of(topic, first, self._decoder).decision.seq, first.offset)
-                    _remember(places, place)
-                    if 0 <= seq - place.seq <= _READ_ON:
-                        committed = self._read_on(chain([first], records), seq)
+                    anchor = _SeqAnchor(decode_committed(topic, first, self._decoder).decision.seq, first.offset)
+                    _add_anchor(anchors, anchor)
+                    if 0 <= seq - anchor.seq <= _LINEAR_SCAN_LIMIT:
+                        committed = self._scan_to_seq(chain([first], records), seq)
                         if committed is not None:
                             return committed
-                if place.seq <= seq:
-                    before = place
-                    low = place.offset + 1
+                if anchor.seq <= seq:
+                    before = anchor
+                    low = anchor.offset + 1
                 else:
-                    after = place
+                    after = anchor
                     high = guess
-        missing = f"has no decision with seq {seq}, or no checkpoint seals it yet"
-        raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
+        problem = f"has no decision with seq {seq}, or no checkpoint seals it yet"
+        raise LogError(f"{topic}[{partition}] {problem}. `epochfence audit verify` shows more")
 
-    def decisions(self, partition: int, seqs: list[int]) -> list[CommittedDecision]:
+    def fetch_decisions(self, partition: int, seqs: list[int]) -> list[CommittedDecision]:
         """Like `fetch_decision`, for ascending `seqs`. Nearby decisions share one read."""
-        found: list[CommittedDecision] = []
-        while len(found) < len(seqs):
-            found.append(self.decision(partition, seqs[len(found)]))
+        decisions: list[CommittedDecision] = []
+        while len(decisions) < len(seqs):
+            decisions.append(self.fetch_decision(partition, seqs[len(decisions)]))
             with self._lock:
-                found += self._neighbours(found[-1], seqs[len(found) :])
-        return found
+                decisions += self._read_neighbors(decisions[-1], seqs[len(decisions) :])
+        return decisions
 
-    def _neighbours(self, known: CommittedDecision, seqs: list[int]) -> Iterator[CommittedDecision]:
+    def _read_neighbors(self, origin: CommittedDecision, seqs: list[int]) -> Iterator[CommittedDecision]:
         """Scan forward from `origin` and yield the requested decisions, until the next one is too far ahead."""
-        reached = known.decision.seq
-        with closing(self._sealed_records(known.partition, known.offset)) as records:
-            numbered = enumerate(records, reached)
+        current_seq = origin.decision.seq
+        with closing(self._read_sealed(origin.partition, origin.offset)) as records:
+            numbered = enumerate(records, current_seq)
             for seq in seqs:
-                if not 0 < seq - reached <= _NEAR:
+                if not 0 < seq - current_seq <= _NEARBY_RECORDS:
                     return
-                record = next((record for number, record in numbered if number == seq), None)
-                committed = None if record is None else decision_of(self._facts.decisions_topic, record, self._decoder)
+                record = next((record for record_seq, record in numbered if record_seq == seq), None)
+                committed = (
+                    None
+                    if record is None
+                    else decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
+                )
                 if committed is None or committed.decision.seq != seq:
                     return
                 yield committed
-                reached = seq
+                current_seq = seq
 
-    def newest_snapshot(self, partition: int, start: int = 0) -> FoundSnapshot | None:
+    def fetch_newest_snapshot(self, partition: int, start: int = 0) -> LocatedSnapshot | None:
         """Return the newest snapshot (index of unfinished calls) at or after offset `start`, or None."""
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         with self._lock:
-            until_s = time.monotonic() + _SNAPSHOT_S
+            deadline_s = time.monotonic() + _SNAPSHOT_TIMEOUT_S
             if topic not in self._readers:
                 self._readers[topic] = CommittedReader(self._config, topic)
             history = KafkaHistory(
-                partition, self._admin, self._config, lambda: time.monotonic() > until_s, readers=self._readers
+                partition, self._admin, self._config, lambda: time.monotonic() > deadline_s, readers=self._readers
             )
-            bounds = Bounds(max(start, history.bounds(topic).earliest), history.stable_end(topic))
+            bounds = Bounds(max(start, history.bounds(topic).earliest), history.fetch_stable_offset(topic))
             try:
-                return newest_snapshot(history, topic, self._decoder, bounds)
+                return find_newest_snapshot(history, topic, self._decoder, bounds)
             except Stopped:
                 return None
 
-    def open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
+    def fetch_open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
         """Fetch the decisions that the newest snapshot lists. None means that the caller must scan from `start`."""
-        topic = self._facts.decisions_topic
-        found = self.newest_snapshot(partition, start)
-        if found is None:
+        topic = self._topic_metadata.decisions_topic
+        located = self.fetch_newest_snapshot(partition, start)
+        if located is None:
             return None
         with self._lock:
-            first = self._first(topic, partition, start) if start and found.snapshot.entries else None
-        first_seq = 0 if first is None else decision_of(topic, first, self._decoder).decision.seq
-        work = listed_work(found, partial(self.decisions, partition), tool_prefix, first_seq)
+            first = self._read_first(topic, partition, start) if start and located.snapshot.entries else None
+        first_seq = 0 if first is None else decode_committed(topic, first, self._decoder).decision.seq
+        work = fetch_snapshot_work(located, partial(self.fetch_decisions, partition), tool_prefix, first_seq)
         return work if work is not None and work.read_from > start else None
 
-    def _bounds(self, partition: int) -> Bounds:
-        return KafkaHistory(partition, self._admin, self._config).bounds(self._facts.decisions_topic)
+    def _fetch_bounds(self, partition: int) -> Bounds:
+        return KafkaHistory(partition, self._admin, self._config).bounds(self._topic_metadata.decisions_topic)
 
-    def _read_on(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
+    def _scan_to_seq(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
         """Return the sealed decision with this `seq` among `records`, or None."""
-        for record in only_sealed(records, self._decoder):
+        for record in filter_sealed(records, self._decoder):
             try:
-                reached = self._decoder.glance(record.value).seq
+                current_seq = self._decoder.glance(record.value).seq
             except DecodeError:
                 continue
-            if reached == seq:
-                return decision_of(self._facts.decisions_topic, record, self._decoder)
-            if reached > seq:
+            if current_seq == seq:
+                return decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
+            if current_seq > seq:
                 break
         return None
 
-    def _sealed_records(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
-        with closing(self._records(self._facts.decisions_topic, partition, offset)) as records:
-            yield from only_sealed(records, self._decoder)
+    def _read_sealed(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
+        with closing(self._read_records(self._topic_metadata.decisions_topic, partition, offset)) as records:
+            yield from filter_sealed(records, self._decoder)
 
-    def tool_call(self, partition: int, offset: int) -> ToolCall:
+    def fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
         """Return the ToolCall at this offset. Raises LogError if there is none, and ClusterError on timeout."""
-        topic = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
+        topic = self._topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
         with self._lock:
-            record = self._tool_calls_ahead.pop((partition, offset), None)
+            record = self._prefetched_tool_calls.pop((partition, offset), None)
             if record is None:
-                record = self._fetch_tool_calls(topic, partition, offset)
+                record = self._read_first_and_prefetch(topic, partition, offset)
         event = None
         if record is not None and record.offset == offset:
-            event = self._tool_calls(record.key, record.value)
+            event = self._decode_tool_call(record.key, record.value)
         if not isinstance(event, ToolCall):
             raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is no ToolCall")
         return event
 
-    def _fetch_tool_calls(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
+    def _read_first_and_prefetch(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
         """Like `_read_first`, but cache the following records: after an outage, adjacent calls are undone together."""
-        with closing(self._records(topic, partition, offset)) as records:
+        with closing(self._read_records(topic, partition, offset)) as records:
             first = next(records, None)
             if first is not None:
-                for record in map(committed_record, self._readers[topic].take(_READ_AHEAD, 0)):
-                    if len(record.value or b"") <= _AHEAD_BYTES:
-                        self._tool_calls_ahead[partition, record.offset] = record
+                for record in map(to_committed_record, self._readers[topic].poll_batch(_PREFETCH_RECORDS, 0)):
+                    if len(record.value or b"") <= _MAX_CACHED_RECORD_BYTES:
+                        self._prefetched_tool_calls[partition, record.offset] = record
         return first
 
-    def before(self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
+    def fetch_earlier_decisions(
+        self, later: CommittedDecision, stop_at: Callable[[CommittedDecision], bool]
+    ) -> list[CommittedDecision]:
         """Return the same call's decisions before `later`, oldest first.
 
         Stops after the first one that satisfies `stop_at`. Raises ClusterError if the scan exceeds 5 s.
         """
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         key = later.decision.call_id.encode()
-        before: list[CommittedDecision] = []
-        until_s = time.monotonic() + _SCAN_S
-        with self._lock, closing(self._sealed_records(later.partition, self._opening(later))) as records:
+        decisions: list[CommittedDecision] = []
+        deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+        with self._lock, closing(self._read_sealed(later.partition, self._find_opening_offset(later))) as records:
             for record in records:
                 if record.offset >= later.offset:
                     break
                 if record.key == key:
-                    earlier = decision_of(topic, record, self._decoder)
+                    earlier = decode_committed(topic, record, self._decoder)
                     if earlier.decision.incarnation == later.decision.incarnation:
-                        before.append(earlier)
-                        if enough(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
+                        decisions.append(earlier)
+                        if stop_at(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
                             break
-                elif time.monotonic() > until_s:
-                    what = f"read {topic}[{later.partition}] from @{record.offset} on"
-                    raise no_answer(what, "there are too many records")
-        return before
+                elif time.monotonic() > deadline_s:
+                    action = f"read {topic}[{later.partition}] from @{record.offset} on"
+                    raise no_response_error(action, "there are too many records")
+        return decisions
 
-    def near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
+    def fetch_nearby_decisions(self, later: CommittedDecision, distance: int) -> list[CommittedDecision]:
         """Return the decisions with the same call id within about `distance` decisions before `later`.
 
         The result is limited to the newest NEARBY_MAX_BYTES.
         """
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         key = later.decision.call_id.encode()
         with self._lock:
-            earliest = self._bounds(later.partition).earliest
-            start = max(earliest, later.offset - 2 * back)  # each decision may be followed by a marker
-            with closing(self._sealed_records(later.partition, start)) as records:
-                before = newest_of_key(takewhile(lambda record: record.offset < later.offset, records), key)
-        return [decision_of(topic, record, self._decoder) for record in before]
+            earliest = self._fetch_bounds(later.partition).earliest
+            start = max(earliest, later.offset - 2 * distance)  # each decision may be followed by a marker
+            with closing(self._read_sealed(later.partition, start)) as records:
+                matches = collect_newest_by_key(takewhile(lambda record: record.offset < later.offset, records), key)
+        return [decode_committed(topic, record, self._decoder) for record in matches]
 
-    def last_before(self, partition: int, offset: int) -> list[CommittedRecord]:
+    def fetch_tail(self, partition: int, offset: int) -> list[CommittedRecord]:
         """Return the last few thousand decisions before `offset`, or an empty list on timeout."""
-        until_s = time.monotonic() + _SCAN_S
+        deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
         newest: deque[CommittedRecord] = deque()
         size = 0
         with self._lock:
-            earliest = self._bounds(partition).earliest
-            with closing(self._sealed_records(partition, max(earliest, offset - _LAST_OFFSETS))) as records:
+            earliest = self._fetch_bounds(partition).earliest
+            with closing(self._read_sealed(partition, max(earliest, offset - _TAIL_OFFSETS))) as records:
                 for record in takewhile(lambda record: record.offset < offset, records):
-                    if time.monotonic() > until_s:
+                    if time.monotonic() > deadline_s:
                         return []
                     newest.append(record)
                     size += len(record.value or b"")
-                    while size > NEARBY_BYTES:
+                    while size > NEARBY_MAX_BYTES:
                         size -= len(newest.popleft().value or b"")
         return list(newest)
 
-    def _opening(self, later: CommittedDecision) -> int:
+    def _find_opening_offset(self, later: CommittedDecision) -> int:
         """Return an offset at or before the decision that opened the call, and after the previous ToolCall's."""
         incarnation = later.decision.incarnation
         assert incarnation is not None, "a call that was opened has one"
-        low = self._bounds(later.partition).earliest
+        low = self._fetch_bounds(later.partition).earliest
         high = later.offset
-        step = _NEAR
+        step = _NEARBY_RECORDS
         while low < high:
             # Most calls are recent, so step back exponentially first. After overshooting, `step` is 0: bisect.
             guess = max(low, high - step) if step else (low + high) // 2
-            progress = self._first_progress(later.partition, guess, later.offset)
-            if progress is None or progress.tool_calls > incarnation:
+            progress = self._read_input_progress(later.partition, guess, later.offset)
+            if progress is None or progress.next_tool_call_offset > incarnation:
                 high = guess
                 step *= 4
             else:
@@ -307,82 +320,90 @@ class PointLookup:
                 step = 0
         return low
 
-    def _first_progress(self, partition: int, offset: int, end: int) -> _DecidedUpTo | None:
+    def _read_input_progress(self, partition: int, offset: int, end: int) -> _InputProgress | None:
         """Return the processor's position in `tool-calls`, from the first decision in [offset, end) that shows it."""
-        topic = self._facts.decisions_topic
-        tool_calls = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
-        with closing(self._records(topic, partition, offset)) as records:
+        topic = self._topic_metadata.decisions_topic
+        tool_calls_topic = self._topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
+        with closing(self._read_records(topic, partition, offset)) as records:
             for record in records:
                 if record.offset >= end:
                     break
-                decision = decision_of(topic, record, self._decoder).decision
-                if decision.input.topic == tool_calls:
-                    return _DecidedUpTo(record.offset, decision.input.offset + 1)
+                decision = decode_committed(topic, record, self._decoder).decision
+                if decision.input.topic == tool_calls_topic:
+                    return _InputProgress(record.offset, decision.input.offset + 1)
                 if decision.checkpoint is not None:
-                    (next_offset,) = (at.next_offset for at in decision.checkpoint.inputs if at.topic == tool_calls)
-                    return _DecidedUpTo(record.offset, next_offset)
+                    (next_offset,) = (
+                        position.next_offset
+                        for position in decision.checkpoint.inputs
+                        if position.topic == tool_calls_topic
+                    )
+                    return _InputProgress(record.offset, next_offset)
         return None
 
-    def newest_checkpoint(self, partition: int) -> Checkpoint | None:
+    def fetch_newest_checkpoint(self, partition: int) -> Checkpoint | None:
         """Return the partition's newest checkpoint, or None if it has no decisions."""
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         with self._lock:
-            bounds = self._bounds(partition)
-            back = 2  # the last decision and the marker that commits it
+            bounds = self._fetch_bounds(partition)
+            distance = 2  # the last decision and the marker that commits it
             while True:
-                start = max(bounds.earliest, bounds.high_watermark - back)
-                with closing(self._records(topic, partition, start)) as records:
+                start = max(bounds.earliest, bounds.high_watermark - distance)
+                with closing(self._read_records(topic, partition, start)) as records:
                     for record in records:
-                        checkpoint = decision_of(topic, record, self._decoder).decision.checkpoint
+                        checkpoint = decode_committed(topic, record, self._decoder).decision.checkpoint
                         if checkpoint is not None:
                             return checkpoint
                 if start == bounds.earliest:
                     return None
-                back *= 8
+                distance *= 8
 
-    def _first(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
-        with closing(self._records(topic, partition, offset)) as records:
+    def _read_first(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
+        with closing(self._read_records(topic, partition, offset)) as records:
             return next(records, None)
 
-    def _records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
+    def _read_records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
         """Yield the committed records from `offset` to the end. Raises ClusterError if none arrives for 10 s."""
         reader = self._readers.get(topic)
         if reader is None:
             reader = self._readers[topic] = CommittedReader(self._config, topic)
-        reader.begin({partition: offset})
-        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        reader.assign({partition: offset})
+        deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
             while time.monotonic() < deadline:
-                for message in reader.take(1, _POLL_S):
-                    yield committed_record(message)
-                    deadline = time.monotonic() + ANSWER_TIMEOUT_S
-                if reader.ends:
+                for message in reader.poll_batch(1, _POLL_S):
+                    yield to_committed_record(message)
+                    deadline = time.monotonic() + RESPONSE_TIMEOUT_S
+                if reader.eof_offsets:
                     return
         finally:
             reader.consumer.unassign()
-        raise no_answer(f"read {topic}[{partition}]@{offset}", "no record arrived")
+        raise no_response_error(f"read {topic}[{partition}]@{offset}", "no record arrived")
 
 
-def _around(places: list[_SeqAtOffset], seq: int, low: int, high: int) -> tuple[_SeqAtOffset, _SeqAtOffset | None]:
+def _find_bracketing_anchors(
+    anchors: list[_SeqAnchor], seq: int, low: int, high: int
+) -> tuple[_SeqAnchor, _SeqAnchor | None]:
     """Return the nearest anchors at or before `seq` and after it. The first defaults to the start of the log."""
-    at = bisect_right(places, seq, key=attrgetter("seq"))
-    before = _SeqAtOffset(0, min(low - 1, 0))
-    if at and low <= places[at - 1].offset < high:
-        before = places[at - 1]
+    index = bisect_right(anchors, seq, key=attrgetter("seq"))
+    before = _SeqAnchor(0, min(low - 1, 0))
+    if index and low <= anchors[index - 1].offset < high:
+        before = anchors[index - 1]
     # Check the offset too, since an anchor from a void decision may be out of order.
-    is_after = at < len(places) and before.offset < places[at].offset < high
-    return before, places[at] if is_after else None
+    has_after = index < len(anchors) and before.offset < anchors[index].offset < high
+    return before, anchors[index] if has_after else None
 
 
-def _remember(places: list[_SeqAtOffset], place: _SeqAtOffset) -> None:
-    if len(places) >= _PLACES:
-        del places[::2]
-    insort(places, place)
+def _add_anchor(anchors: list[_SeqAnchor], anchor: _SeqAnchor) -> None:
+    if len(anchors) >= _MAX_ANCHORS:
+        del anchors[::2]
+    insort(anchors, anchor)
 
 
-def _guess(seq: int, before: _SeqAtOffset, after: _SeqAtOffset | None, low: int, high: int, *, halve: bool) -> int:
+def _estimate_offset(
+    seq: int, before: _SeqAnchor, after: _SeqAnchor | None, low: int, high: int, *, bisect: bool
+) -> int:
     """Estimate the offset of `seq`, clamped to [low, high)."""
-    if halve:
+    if bisect:
         return (low + high - 1) // 2
     if after is None:
         guess = before.offset + (seq - before.seq)

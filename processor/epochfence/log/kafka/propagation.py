@@ -11,14 +11,14 @@ from concurrent import futures
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, ResourceType
 
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with
 
 _POLL_S = 0.05
 
 
-def wait_until_known(is_known: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
-    while not is_known() and time.monotonic() < deadline:
+def wait_until_propagated(is_propagated: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + RESPONSE_TIMEOUT_S
+    while not is_propagated() and time.monotonic() < deadline:
         time.sleep(_POLL_S)
 
 
@@ -31,19 +31,21 @@ def wait_for_every_broker(
     """
     resources = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
 
-    def all_know() -> bool:
-        asked = [
-            admin.describe_configs(resources, broker=broker, request_timeout=ANSWER_TIMEOUT_S) for broker in brokers
+    def all_brokers_updated() -> bool:
+        requests = [
+            admin.describe_configs(resources, broker=broker, request_timeout=RESPONSE_TIMEOUT_S) for broker in brokers
         ]
-        wanted = {answer: topics[topic.name] for answers in asked for topic, answer in answers.items()}
-        answered, _ = futures.wait(wanted, ANSWER_TIMEOUT_S + 1)
-        return not any(_is_old(answer, wanted[answer]) for answer in answered)
+        expected = {
+            future: topics[topic.name] for futures_by_topic in requests for topic, future in futures_by_topic.items()
+        }
+        done, _ = futures.wait(expected, RESPONSE_TIMEOUT_S + 1)
+        return not any(_is_stale(future, expected[future]) for future in done)
 
-    wait_until_known(all_know)
+    wait_until_propagated(all_brokers_updated)
 
 
-def _is_old(answer: "futures.Future[dict[str, ConfigEntry]]", wanted: Mapping[str, str] | None) -> bool:
-    if answer.exception() is not None:
+def _is_stale(future: "futures.Future[dict[str, ConfigEntry]]", expected: Mapping[str, str] | None) -> bool:
+    if future.exception() is not None:
         # Other errors say nothing about the topic: the broker is down, or this client may not read settings.
-        return wanted is not None and failed_with(answer, KafkaError.UNKNOWN_TOPIC_OR_PART)
-    return wanted is None or any(str(answer.result()[setting].value) != value for setting, value in wanted.items())
+        return expected is not None and failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART)
+    return expected is None or any(str(future.result()[setting].value) != value for setting, value in expected.items())

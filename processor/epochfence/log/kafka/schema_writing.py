@@ -11,34 +11,34 @@ from typing import Any
 from confluent_kafka import KafkaError, Message, Producer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.kafka.acls_by_role import may
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, no_answer
+from epochfence.log.kafka.acls_by_role import is_authorized
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error, translate_kafka_error
 from epochfence.log.kafka.options import open_client
-from epochfence.log.kafka.partition_count import PinnedCount, pin_record
+from epochfence.log.kafka.partition_count import PartitionCountResolver, build_pin_record
 from epochfence.log.kafka.schemas import read_schemas
-from epochfence.log.kafka.topic_facts import descriptions_of, require_topic_id
+from epochfence.log.kafka.topic_facts import fetch_topic_descriptions, require_topic_id
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key
 
 
-def own_schemas() -> dict[str, str]:
+def get_bundled_schemas() -> dict[str, str]:
     """Return key -> name for this release's schemas, including the legacy ones that it may still write."""
     return {schema_key(schema_text(name)): name for name in (*schema_names(), *earlier_schema_names())}
 
 
-def missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
+def find_missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
     """Return key -> name for the bundled schemas that `topic` lacks or stores incorrectly.
 
     Raises ClusterError if the topic cannot be read within RESPONSE_TIMEOUT_S.
     """
-    there = read_schemas(admin, reader_config, topic)
-    return {key: name for key, name in own_schemas().items() if not is_under_its_key(key, there.get(key))}
+    stored = read_schemas(admin, reader_config, topic)
+    return {key: name for key, name in get_bundled_schemas().items() if not is_under_its_key(key, stored.get(key))}
 
 
 def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
     """Write these schemas (key -> name) and wait for acknowledgement. Raises ClusterError on timeout."""
-    _write(producer_config, topic, {key: schema_text(name) for key, name in schemas.items()})
+    _produce_records(producer_config, topic, {key: schema_text(name) for key, name in schemas.items()})
 
 
 def pin_partition_count(
@@ -50,33 +50,33 @@ def pin_partition_count(
     UsageError for a new log on a cluster without topic ids.
     """
     topic = topic_name(prefix, SCHEMAS)
-    described = descriptions_of(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
-    decisions = described[CALL_TOPICS.index(DECISIONS)]
-    pinned = PinnedCount(admin, reader_config, decisions)
-    if pinned.checkpoint is not None:
-        count = pinned.checkpoint.partition_count
-    elif pinned.is_new_log:
+    descriptions = fetch_topic_descriptions(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
+    decisions = descriptions[CALL_TOPICS.index(DECISIONS)]
+    resolver = PartitionCountResolver(admin, reader_config, decisions)
+    if resolver.checkpoint is not None:
+        count = resolver.checkpoint.partition_count
+    elif resolver.is_new_log:
         require_topic_id(decisions)
-        count = min(len(each.partitions) for each in described)
+        count = min(len(description.partitions) for description in descriptions)
     else:
         return
-    if pinned.read_pin() is None and may(admin, "WRITE", topic):
-        _write(producer_config, topic, dict([pin_record(decisions, count)]))
+    if resolver.read_pin() is None and is_authorized(admin, "WRITE", topic):
+        _produce_records(producer_config, topic, dict([build_pin_record(decisions, count)]))
 
 
-def _write(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
+def _produce_records(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
     producer = open_client(Producer, dict(producer_config))
-    failed: list[KafkaError] = []
+    errors: list[KafkaError] = []
 
-    def delivered(error: KafkaError | None, message: Message) -> None:
+    def on_delivery(error: KafkaError | None, message: Message) -> None:
         if error is not None:
-            failed.append(error)
+            errors.append(error)
 
     for key, text in schemas.items():
         # Readers use only partition 0, even if the topic has more.
-        producer.produce(topic, key=key, value=text, partition=0, on_delivery=delivered)
-    unanswered = producer.flush(ANSWER_TIMEOUT_S)
-    if failed:
-        raise as_person_reads(f"write the schemas to {topic}", failed[0], f"WRITE on the topic {topic}")
-    if unanswered:
-        raise no_answer(f"write the schemas to {topic}", f"{unanswered} of {len(schemas)} not acknowledged")
+        producer.produce(topic, key=key, value=text, partition=0, on_delivery=on_delivery)
+    unacknowledged = producer.flush(RESPONSE_TIMEOUT_S)
+    if errors:
+        raise translate_kafka_error(f"write the schemas to {topic}", errors[0], f"WRITE on the topic {topic}")
+    if unacknowledged:
+        raise no_response_error(f"write the schemas to {topic}", f"{unacknowledged} of {len(schemas)} not acknowledged")

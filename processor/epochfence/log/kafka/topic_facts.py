@@ -16,10 +16,10 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, Top
 
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.interface import TopicFacts
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.partition_count import PinnedCount
+from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.topics import CALL_TOPICS, topic_name
@@ -27,24 +27,24 @@ from epochfence.settings import Settings
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """The zero UUID, which librdkafka reports if the cluster gives no id."""
-_KNOWN_WITHIN_S = 1.0
+_UNKNOWN_TOPIC_GRACE_S = 1.0
 """Short, because it delays the error for a topic that really is missing."""
-_ASK_AGAIN_S = 0.25
+_RETRY_DELAY_S = 0.25
 
 
 def describe_topics(
     admin: AdminClient,
     names: Sequence[str],
-    known_within_s: float = _KNOWN_WITHIN_S,
-    stopping: Callable[[], bool] = lambda: False,
+    grace_s: float = _UNKNOWN_TOPIC_GRACE_S,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> "dict[str, Future[TopicDescription]]":
     """Return a description future per topic. Raises UsageError if one is missing, and Stopped on `should_stop`.
 
     Retries for `grace_s`, since a broker that just started may not know any topics yet.
     """
-    deadline = time.monotonic() + known_within_s
+    deadline = time.monotonic() + grace_s
     while True:
-        futures = admin.describe_topics(TopicCollection(list(names)), request_timeout=ANSWER_TIMEOUT_S)
+        futures = admin.describe_topics(TopicCollection(list(names)), request_timeout=RESPONSE_TIMEOUT_S)
         missing = [name for name in names if failed_with(futures[name], KafkaError.UNKNOWN_TOPIC_OR_PART)]
         if not missing:
             return futures
@@ -53,45 +53,45 @@ def describe_topics(
                 f"topics are missing: {', '.join(missing)}. `epochfence topics apply` creates them. "
                 "If the log exists, check the setting topic_prefix (--prefix)"
             )
-        if stopping():
+        if should_stop():
             raise Stopped
-        time.sleep(_ASK_AGAIN_S)
+        time.sleep(_RETRY_DELAY_S)
 
 
-def message_limits(admin: AdminClient, topics: Sequence[str]) -> dict[str, int]:
+def fetch_message_limits(admin: AdminClient, topics: Sequence[str]) -> dict[str, int]:
     """Return max.message.bytes for each topic whose config this client can read."""
     limits = {}
-    asked = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
-    for resource, future in admin.describe_configs(asked, request_timeout=ANSWER_TIMEOUT_S).items():
+    resources = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
+    for resource, future in admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S).items():
         with suppress(EpochfenceError, KeyError, TypeError, ValueError):
-            entries = wait(f"ask for the settings of {resource.name}", future)
+            entries = wait_for_response(f"ask for the settings of {resource.name}", future)
             limits[resource.name] = int(entries["max.message.bytes"].value)
     return limits
 
 
-def smallest_message_limit(admin: AdminClient, topics: Sequence[str]) -> int | None:
-    return min(message_limits(admin, topics).values(), default=None)
+def fetch_min_message_limit(admin: AdminClient, topics: Sequence[str]) -> int | None:
+    return min(fetch_message_limits(admin, topics).values(), default=None)
 
 
-def descriptions_of(
+def fetch_topic_descriptions(
     admin: AdminClient,
     names: Sequence[str],
-    known_within_s: float = _KNOWN_WITHIN_S,
-    stopping: Callable[[], bool] = lambda: False,
+    grace_s: float = _UNKNOWN_TOPIC_GRACE_S,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> list[TopicDescription]:
     """Like `describe_topics`, but wait for the results and return them in order. May also raise ClusterError."""
-    futures = describe_topics(admin, names, known_within_s, stopping)
-    return [wait(f"describe {name}", futures[name], to_describe(name)) for name in names]
+    futures = describe_topics(admin, names, grace_s, should_stop)
+    return [wait_for_response(f"describe {name}", futures[name], format_describe_acl(name)) for name in names]
 
 
-def topic_facts(
+def fetch_topic_metadata(
     admin: AdminClient,
-    reader: Mapping[str, Any],
+    consumer_config: Mapping[str, Any],
     prefix: str,
-    known_within_s: float = _KNOWN_WITHIN_S,
-    stopping: Callable[[], bool] = lambda: False,
+    grace_s: float = _UNKNOWN_TOPIC_GRACE_S,
+    should_stop: Callable[[], bool] = lambda: False,
     *,
-    refuse_copy: bool = False,
+    reject_copy: bool = False,
 ) -> TopicFacts:
     """Return the metadata of the log's six topics.
 
@@ -100,19 +100,19 @@ def topic_facts(
     """
     # Indexes 0 to 3 are the input topics, 4 is `decisions`, and 5 is `epoch-table`.
     names = [topic_name(prefix, name) for name in CALL_TOPICS]
-    described = descriptions_of(admin, names, known_within_s, stopping)
-    ids = [str(topic.topic_id) for topic in described]
-    pinned = PinnedCount(admin, reader, described[4])
-    if pinned.is_new_log:
-        require_topic_id(described[4])
-    if pinned.checkpoint is not None:
-        written_to = pinned.checkpoint.topic_ids(names[4])[names[4]]
-        if refuse_copy:
-            _refuse_copied_decisions(described[4], written_to, pinned)
-        if written_to == NO_TOPIC_ID:
+    descriptions = fetch_topic_descriptions(admin, names, grace_s, should_stop)
+    ids = [str(topic.topic_id) for topic in descriptions]
+    resolver = PartitionCountResolver(admin, consumer_config, descriptions[4])
+    if resolver.is_new_log:
+        require_topic_id(descriptions[4])
+    if resolver.checkpoint is not None:
+        original_topic_id = resolver.checkpoint.topic_ids(names[4])[names[4]]
+        if reject_copy:
+            _reject_copied_decisions(descriptions[4], original_topic_id, resolver)
+        if original_topic_id == NO_TOPIC_ID:
             ids = [NO_TOPIC_ID] * len(ids)
-    count = pinned.count(len(topic.partitions) for topic in described)
-    too_small = [f"{topic.name} has {len(topic.partitions)}" for topic in described if len(topic.partitions) < count]
+    count = resolver.resolve(len(topic.partitions) for topic in descriptions)
+    too_small = [f"{topic.name} has {len(topic.partitions)}" for topic in descriptions if len(topic.partitions) < count]
     if too_small:
         raise UsageError(f"the log has {count} partitions, but {', '.join(too_small)}: add the missing partitions")
     return TopicFacts(
@@ -125,11 +125,11 @@ def topic_facts(
     )
 
 
-def read_topic_facts(settings: Settings, bootstrap: str) -> TopicFacts:
+def connect_and_fetch_metadata(settings: Settings, bootstrap: str) -> TopicFacts:
     """Call `fetch_topic_metadata` with a temporary admin client."""
     admin = open_admin(settings, bootstrap)
     try:
-        return topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix)
+        return fetch_topic_metadata(admin, reader_config(settings, bootstrap), settings.topic_prefix)
     finally:
         close_admin(admin)
 
@@ -142,13 +142,15 @@ def require_topic_id(topic: TopicDescription) -> None:
         )
 
 
-def _refuse_copied_decisions(decisions: TopicDescription, written_to: str, pinned: PinnedCount) -> None:
-    if written_to == str(decisions.topic_id):
+def _reject_copied_decisions(
+    decisions: TopicDescription, original_topic_id: str, resolver: PartitionCountResolver
+) -> None:
+    if original_topic_id == str(decisions.topic_id):
         return
     require_topic_id(decisions)
-    if written_to != NO_TOPIC_ID:
-        finding = f"were written to the topic {written_to}: it is a copy"
-    elif pinned.lacks_commit_markers():
+    if original_topic_id != NO_TOPIC_ID:
+        finding = f"were written to the topic {original_topic_id}: it is a copy"
+    elif resolver.lacks_commit_markers():
         finding = "were written to a topic without an id, and lack their commit markers: it looks like a copy"
     else:
         return

@@ -14,81 +14,86 @@ from epochfence.log.topics import (
     SCHEMAS,
     TopicSpec,
     load_topic_specs,
-    needed_message_bytes,
+    required_message_bytes,
 )
 from epochfence.settings import Settings
 
 MESSAGE_LIMIT = "max.message.bytes"
-TUNING = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", "segment.ms"})
+TUNING_SETTINGS = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", "segment.ms"})
 """These affect only the processor's startup time."""
 
 _MEBIBYTE = 1 << 20
-_FOR_EVER = {"retention.ms": 100 * 365 * 86_400_000, "retention.bytes": 1 << 50}
+_UNLIMITED_RETENTION = {"retention.ms": 100 * 365 * 86_400_000, "retention.bytes": 1 << 50}
 """Values from here up count as unlimited, since some clusters reject -1 or report it as a huge number."""
-_LEAST_FOR_EVENTS = {"retention.ms": 3_600_000, "retention.bytes": 1 << 30}
+_MIN_INPUT_RETENTION = {"retention.ms": 3_600_000, "retention.bytes": 1 << 30}
 """With less, a short outage of the processor loses events."""
 
 
 @dataclass(frozen=True)
-class TopicNeeds:
+class TopicRequirements:
     """Topic requirements derived from the user's settings. `skipped` names topic configs to leave unset."""
 
     max_body_bytes: int = Settings.model_fields["max_body_bytes"].default
     skipped: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, settings: Settings) -> "TopicNeeds":
+    def from_settings(cls, settings: Settings) -> "TopicRequirements":
         """Raises UsageError if `skip_topic_settings` has a name that no topic sets."""
-        known = sorted({name for spec in load_topic_specs().values() for name in spec.topic_config(1)})
+        valid_names = sorted({name for spec in load_topic_specs().values() for name in spec.topic_config(1)})
         for name in settings.skip_topic_settings:
-            if name not in known:
-                alike = get_close_matches(name, known, n=1)
-                advice = f"did you mean {alike[0]}?" if alike else f"the topics set {', '.join(known)}"
+            if name not in valid_names:
+                suggestions = get_close_matches(name, valid_names, n=1)
+                advice = (
+                    f"did you mean {suggestions[0]}?" if suggestions else f"the topics set {', '.join(valid_names)}"
+                )
                 raise UsageError(f"skip_topic_settings: no topic sets {name}; {advice}")
         return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
 
-    def to_set(self, spec: TopicSpec, replication: int, *, is_frugal: bool = False) -> dict[str, str]:
+    def build_config(self, spec: TopicSpec, replication: int, *, minimal_size_limit: bool = False) -> dict[str, str]:
         """Return a new topic's config. `minimal_size_limit` lowers max.message.bytes to what max_body_bytes needs."""
         config = spec.topic_config(replication)
-        if is_frugal:
+        if minimal_size_limit:
             config[MESSAGE_LIMIT] = str(self.message_limit(spec.name))
         return {name: value for name, value in config.items() if name not in self.skipped}
 
     def message_limit(self, name: str) -> int:
         """Return the required max.message.bytes, rounded up to whole MiB."""
-        return -(-needed_message_bytes(self.max_body_bytes, name) // _MEBIBYTE) * _MEBIBYTE
+        return -(-required_message_bytes(self.max_body_bytes, name) // _MEBIBYTE) * _MEBIBYTE
 
-    def is_enough(self, spec: TopicSpec, replication: int, setting: str, value: str) -> bool:
+    def is_acceptable(self, spec: TopicSpec, replication: int, setting: str, value: str) -> bool:
         """Check a topic's config value. Skipped settings are checked only if a mismatch would block startup."""
-        if setting in self.skipped and not stops_processor(spec.name, setting):
+        if setting in self.skipped and not blocks_startup(spec.name, setting):
             return True
-        wanted = spec.topic_config(replication)[setting]
+        expected = spec.topic_config(replication)[setting]
         try:
             number = float(value)
         except ValueError:
-            return value.lower() == wanted.lower()
+            return value.lower() == expected.lower()
         if setting == MESSAGE_LIMIT:
-            return number >= needed_message_bytes(self.max_body_bytes, spec.name)
-        if setting in _FOR_EVER:
-            return number < 0 or number >= (_LEAST_FOR_EVENTS if spec.name in INPUT_TOPICS else _FOR_EVER)[setting]
+            return number >= required_message_bytes(self.max_body_bytes, spec.name)
+        if setting in _UNLIMITED_RETENTION:
+            return (
+                number < 0
+                or number >= (_MIN_INPUT_RETENTION if spec.name in INPUT_TOPICS else _UNLIMITED_RETENTION)[setting]
+            )
         if setting == "delete.retention.ms":
-            return number >= float(wanted)
+            return number >= float(expected)
         # A stricter value is fine as long as one replica can still fail.
-        if setting == "min.insync.replicas" and float(wanted) < number < replication:
+        if setting == "min.insync.replicas" and float(expected) < number < replication:
             return True
-        return setting in TUNING | {"min.insync.replicas"} and number == float(wanted)
+        return setting in TUNING_SETTINGS | {"min.insync.replicas"} and number == float(expected)
 
 
-def stops_processor(name: str, what: str) -> bool:
+def blocks_startup(name: str, attribute: str) -> bool:
     """Return whether a mismatch in `attribute` is fatal for the topic with this unprefixed name.
 
     Fatal mismatches can lose or misroute records, replace broker timestamps with the sender's, or block a partition
     forever. `attribute` is a config name, `partitions`, or `topic` for a missing topic.
     """
-    if what in _FOR_EVER:
+    if attribute in _UNLIMITED_RETENTION:
         return name == DECISIONS
-    if what == MESSAGE_LIMIT:
+    if attribute == MESSAGE_LIMIT:
         return name in (DECISIONS, EPOCH_TABLE)
-    if what in ("message.timestamp.type", "unclean.leader.election.enable"):
+    if attribute in ("message.timestamp.type", "unclean.leader.election.enable"):
         return name != SCHEMAS
-    return what in ("topic", "partitions", "cleanup.policy")
+    return attribute in ("topic", "partitions", "cleanup.policy")

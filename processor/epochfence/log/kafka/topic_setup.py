@@ -21,19 +21,19 @@ from confluent_kafka.admin import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.log.kafka.acls_by_role import may
+from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import (
-    ANSWER_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
     failed_with,
-    missing_right,
-    no_answer,
-    to_describe,
-    wait,
+    format_describe_acl,
+    missing_acl_error,
+    no_response_error,
+    wait_for_response,
 )
-from epochfence.log.kafka.partition_count import PinnedCount
+from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.propagation import wait_for_every_broker
-from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
-from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicNeeds, stops_processor
+from epochfence.log.kafka.schema_writing import find_missing_schemas, pin_partition_count, write_schemas
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements, blocks_startup
 from epochfence.log.topics import (
     CALL_TOPICS,
     DECISIONS,
@@ -41,8 +41,8 @@ from epochfence.log.topics import (
     INPUT_TOPICS,
     SCHEMAS,
     TopicSpec,
+    load_outcomes_spec,
     load_topic_specs,
-    outcomes_spec,
     topic_name,
 )
 
@@ -62,10 +62,10 @@ __all__ = [
     "topic_name",
 ]
 
-_FIX = "`epochfence topics apply --fix-config` sets it"
-_CREATE = "`epochfence topics apply` creates it; for the cluster's owner, run `epochfence topics print`"
-_USUAL = TopicNeeds()
-_NOT_SHOWN = (KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION)
+_FIX_CONFIG_HINT = "`epochfence topics apply --fix-config` sets it"
+_CREATE_HINT = "`epochfence topics apply` creates it; for the cluster's owner, run `epochfence topics print`"
+_DEFAULT_REQUIREMENTS = TopicRequirements()
+_UNSUPPORTED_CODES = (KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION)
 """Some Kafka-compatible services do not support describing topic configs."""
 
 
@@ -88,41 +88,41 @@ class TopicDifference:
     def is_schema(self) -> bool:
         return self.what.startswith("schema ")
 
-    def stops_processor(self, prefix: str) -> bool:
-        return stops_processor(self.topic.removeprefix(prefix), self.what)
+    def blocks_startup(self, prefix: str) -> bool:
+        return blocks_startup(self.topic.removeprefix(prefix), self.what)
 
 
-def in_one_line(differences: Iterable[TopicDifference]) -> str:
+def format_differences(differences: Iterable[TopicDifference]) -> str:
     """Format the differences as one line, grouping topics that differ in the same way."""
     topics: dict[TopicDifference, list[str]] = {}
     for difference in differences:
         topics.setdefault(replace(difference, topic=""), []).append(difference.topic)
-    return ". ".join(str(replace(same, topic=", ".join(names))) for same, names in topics.items())
+    return ". ".join(str(replace(shared, topic=", ".join(names))) for shared, names in topics.items())
 
 
 @dataclass
 class TopicComparison:
     differences: list[TopicDifference] = field(default_factory=list)
-    not_known: dict[str, list[str]] = field(default_factory=dict)
+    hidden_settings: dict[str, list[str]] = field(default_factory=dict)
     """Setting -> the topics for which the cluster does not report it."""
-    good: dict[str, dict[str, str]] = field(default_factory=dict)
+    accepted_settings: dict[str, dict[str, str]] = field(default_factory=dict)
     """Topic -> its acceptable settings, as reported by one broker."""
     pinned_count: int | None = None
-    grown: dict[str, int] = field(default_factory=dict)
+    expanded_topics: dict[str, int] = field(default_factory=dict)
     """Topic -> partition count, where above the pinned count. Only a warning, since it cannot be reversed."""
 
-    def notes(self) -> list[str]:
-        notes = [
+    def format_warnings(self) -> list[str]:
+        warnings = [
             f"{setting} is not known: the cluster does not show it for {', '.join(topics)}"
-            for setting, topics in self.not_known.items()
+            for setting, topics in self.hidden_settings.items()
         ]
-        if self.grown:
-            listed = ", ".join(f"{topic} has {count}" for topic, count in self.grown.items())
-            notes.append(
+        if self.expanded_topics:
+            listed = ", ".join(f"{topic} has {count}" for topic, count in self.expanded_topics.items())
+            warnings.append(
                 f"the log is pinned to {self.pinned_count} partitions, and {listed}. The extra partitions are not "
                 f"used. A producer that is not epochfence's must send to murmur2(key) % {self.pinned_count}"
             )
-        return notes
+        return warnings
 
 
 @dataclass(frozen=True)
@@ -153,7 +153,7 @@ def apply_topics(
     partitions: int | None = None,
     replication: int | None = None,
     fix_config: bool = False,
-    needs: TopicNeeds = _USUAL,
+    requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
 ) -> list[str]:
     """Create missing topics and schemas, and return a message for each action taken. Idempotent.
 
@@ -163,56 +163,62 @@ def apply_topics(
 
     Raises UsageError if `partitions` conflicts with the pinned count, and ClusterError if the cluster does not respond.
     """
-    refuse_two_copies(replication)
-    where = str(reader_config["bootstrap.servers"])
-    cluster = _describe(admin, prefix, where)
+    validate_replication(replication)
+    bootstrap = str(reader_config["bootstrap.servers"])
+    cluster = _describe_cluster(admin, prefix, bootstrap)
     if cluster.topics:  # another process may have just created them, and their leaders may not know yet
         wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in cluster.topics})
-    count = _count_for_new(_pinned_count(admin, reader_config, cluster), partitions)
-    done = []
+    log_partition_count = _choose_partition_count(_fetch_pinned_count(admin, reader_config, cluster), partitions)
+    actions = []
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
-            copies = replication or cluster.default_replication(spec)
-            number = count if name in CALL_TOPICS else spec.partitions
-            if create_topic(admin, topic_name(prefix, name), spec, number, copies, needs):
-                done.append(f"created {topic_name(prefix, name)}: partitions {number}, replication {copies}")
+            replicas = replication or cluster.default_replication(spec)
+            partition_count = log_partition_count if name in CALL_TOPICS else spec.partitions
+            if create_topic(admin, topic_name(prefix, name), spec, partition_count, replicas, requirements):
+                actions.append(
+                    f"created {topic_name(prefix, name)}: partitions {partition_count}, replication {replicas}"
+                )
     wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
-    _wait_for_leaders(admin, prefix, where)
+    _wait_for_leaders(admin, prefix, bootstrap)
     if fix_config:
-        cluster = _describe(admin, prefix, where)
-        done += _fix_config(admin, cluster.brokers, _compare_settings(admin, prefix, cluster, needs))
-    schemas = topic_name(prefix, SCHEMAS)
-    missing = missing_schemas(admin, reader_config, schemas)
+        cluster = _describe_cluster(admin, prefix, bootstrap)
+        actions += _fix_config(admin, cluster.brokers, _compare_settings(admin, prefix, cluster, requirements))
+    schemas_topic = topic_name(prefix, SCHEMAS)
+    missing = find_missing_schemas(admin, reader_config, schemas_topic)
     if missing:
-        if not may(admin, "WRITE", schemas):
-            raise missing_right(f"write to {schemas}", f"WRITE on the topic {schemas}")
-        write_schemas(producer_config, schemas, missing)
+        if not is_authorized(admin, "WRITE", schemas_topic):
+            raise missing_acl_error(f"write to {schemas_topic}", f"WRITE on the topic {schemas_topic}")
+        write_schemas(producer_config, schemas_topic, missing)
     pin_partition_count(admin, producer_config, reader_config, prefix)
-    return done + [f"wrote schema {name} to {schemas} as {key}" for key, name in missing.items()]
+    return actions + [f"wrote schema {name} to {schemas_topic} as {key}" for key, name in missing.items()]
 
 
-def provide_outcomes(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> str:
-    return provide_topic(admin, outcomes_spec(), prefix, where, needs)
+def ensure_outcomes_topic(admin: AdminClient, prefix: str, bootstrap: str, requirements: TopicRequirements) -> str:
+    return ensure_topic(admin, load_outcomes_spec(), prefix, bootstrap, requirements)
 
 
-def provide_topic(admin: AdminClient, spec: TopicSpec, prefix: str, where: str, needs: TopicNeeds) -> str:
+def ensure_topic(
+    admin: AdminClient, spec: TopicSpec, prefix: str, bootstrap: str, requirements: TopicRequirements
+) -> str:
     """Create an optional topic if it is missing, with as many partitions as `decisions`. Return its full name."""
-    cluster = _describe(admin, prefix, where)
+    cluster = _describe_cluster(admin, prefix, bootstrap)
     topic = topic_name(prefix, spec.name)
-    described = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
-    if failed_with(described, KafkaError.UNKNOWN_TOPIC_OR_PART):
-        create_topic(admin, topic, spec, cluster.partitions(DECISIONS), cluster.default_replication(spec), needs)
+    future = admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)[topic]
+    if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
+        create_topic(admin, topic, spec, cluster.partitions(DECISIONS), cluster.default_replication(spec), requirements)
         wait_for_every_broker(admin, cluster.brokers, {topic: {}})
     return topic
 
 
-def try_missing_topics(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> None:
+def validate_topic_creation(admin: AdminClient, prefix: str, bootstrap: str, requirements: TopicRequirements) -> None:
     """Dry-run the creation of missing topics, raising the errors that `apply_topics` would."""
-    cluster = _describe(admin, prefix, where)
+    cluster = _describe_cluster(admin, prefix, bootstrap)
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
-            copies = cluster.default_replication(spec)
-            create_topic(admin, topic_name(prefix, name), spec, spec.partitions, copies, needs, only_try=True)
+            replicas = cluster.default_replication(spec)
+            create_topic(
+                admin, topic_name(prefix, name), spec, spec.partitions, replicas, requirements, validate_only=True
+            )
 
 
 def check_topics(
@@ -222,11 +228,13 @@ def check_topics(
     *,
     partitions: int | None = None,
     replication: int | None = None,
-    needs: TopicNeeds = _USUAL,
+    requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
 ) -> list[TopicDifference]:
     """Like `compare_topics`, but return only the differences."""
-    compared = compare_topics(admin, reader_config, prefix, partitions=partitions, replication=replication, needs=needs)
-    return compared.differences
+    comparison = compare_topics(
+        admin, reader_config, prefix, partitions=partitions, replication=replication, requirements=requirements
+    )
+    return comparison.differences
 
 
 def compare_topics(
@@ -236,25 +244,25 @@ def compare_topics(
     *,
     partitions: int | None = None,
     replication: int | None = None,
-    needs: TopicNeeds = _USUAL,
+    requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
 ) -> TopicComparison:
     """Compare the cluster with topics/*.yaml, tolerating any value that `requirements` accepts.
 
     Raises ClusterError if the cluster does not respond.
     """
-    refuse_two_copies(replication)
-    where = str(reader_config["bootstrap.servers"])
-    cluster = _describe(admin, prefix, where)
+    validate_replication(replication)
+    bootstrap = str(reader_config["bootstrap.servers"])
+    cluster = _describe_cluster(admin, prefix, bootstrap)
     differences = [
-        TopicDifference(topic_name(prefix, name), "topic", "there", "missing", _CREATE)
+        TopicDifference(topic_name(prefix, name), "topic", "there", "missing", _CREATE_HINT)
         for name in load_topic_specs()
         if name not in cluster.topics
     ]
-    pinned = _pinned_count(admin, reader_config, cluster)
-    differences += _partition_differences(cluster, prefix, pinned, partitions)
-    differences += _replication_differences(cluster, prefix, replication)
-    settings = _compare_settings(admin, prefix, cluster, needs)
-    differences += settings.differences
+    pinned = _fetch_pinned_count(admin, reader_config, cluster)
+    differences += _compare_partitions(cluster, prefix, pinned, partitions)
+    differences += _compare_replication(cluster, prefix, replication)
+    comparison = _compare_settings(admin, prefix, cluster, requirements)
+    differences += comparison.differences
     if SCHEMAS in cluster.topics:
         differences += [
             TopicDifference(
@@ -264,34 +272,34 @@ def compare_topics(
                 "missing",
                 "`epochfence run` or `epochfence topics apply` writes it",
             )
-            for key, name in missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
+            for key, name in find_missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
         ]
     counts = {topic_name(prefix, name): cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
-    grown = {topic: count for topic, count in counts.items() if pinned is not None and count > pinned}
-    return replace(settings, differences=differences, pinned_count=pinned, grown=grown)
+    expanded = {topic: count for topic, count in counts.items() if pinned is not None and count > pinned}
+    return replace(comparison, differences=differences, pinned_count=pinned, expanded_topics=expanded)
 
 
-def refuse_two_copies(replication: int | None) -> None:
+def validate_replication(replication: int | None) -> None:
     if replication == 2:
         raise UsageError("replication 2 can be safe or available, not both: use 1 on a laptop, otherwise 3 or more")
 
 
-def _describe(admin: AdminClient, prefix: str, where: str) -> _ClusterTopics:
+def _describe_cluster(admin: AdminClient, prefix: str, bootstrap: str) -> _ClusterTopics:
     # Ask for each name, because a list of all topics leaves out those that this client may not see.
     names = {topic_name(prefix, name): name for name in load_topic_specs()}
-    described = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
-    topics = admin.describe_topics(TopicCollection(list(names)), request_timeout=ANSWER_TIMEOUT_S)
+    future = admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT_S)
+    topics = admin.describe_topics(TopicCollection(list(names)), request_timeout=RESPONSE_TIMEOUT_S)
     return _ClusterTopics(
-        brokers=[node.id for node in wait(f"reach the cluster at {where}", described).nodes],
+        brokers=[node.id for node in wait_for_response(f"reach the cluster at {bootstrap}", future).nodes],
         topics={
-            names[full]: wait(f"describe {full}", topic, to_describe(full))
-            for full, topic in topics.items()
+            names[full_name]: wait_for_response(f"describe {full_name}", topic, format_describe_acl(full_name))
+            for full_name, topic in topics.items()
             if not failed_with(topic, KafkaError.UNKNOWN_TOPIC_OR_PART)
         },
     )
 
 
-def _pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster: _ClusterTopics) -> int | None:
+def _fetch_pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster: _ClusterTopics) -> int | None:
     """Return the log's partition count, or None if it has no topics yet."""
     counts = [cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics]
     decisions = cluster.topics.get(DECISIONS)
@@ -301,16 +309,16 @@ def _pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster:
         return min(counts, default=None)
     if any(partition.leader is None for partition in decisions.partitions):
         return min(counts, default=None)
-    return PinnedCount(admin, reader_config, decisions).count(counts)
+    return PartitionCountResolver(admin, reader_config, decisions).resolve(counts)
 
 
-def _count_for_new(pinned: int | None, wanted: int | None) -> int:
-    if None not in (pinned, wanted) and wanted != pinned:
+def _choose_partition_count(pinned: int | None, requested: int | None) -> int:
+    if None not in (pinned, requested) and requested != pinned:
         raise UsageError(
-            f"the partition count cannot become {wanted}, because it must never change: the log has {pinned}. "
+            f"the partition count cannot become {requested}, because it must never change: the log has {pinned}. "
             "Leave the number out, or use another prefix"
         )
-    return wanted or pinned or load_topic_specs()[DECISIONS].partitions
+    return requested or pinned or load_topic_specs()[DECISIONS].partitions
 
 
 def create_topic(
@@ -319,30 +327,33 @@ def create_topic(
     spec: TopicSpec,
     partitions: int,
     replication: int,
-    needs: TopicNeeds,
+    requirements: TopicRequirements,
     *,
-    only_try: bool = False,
+    validate_only: bool = False,
 ) -> bool:
     """Create the topic, or return False if it already exists.
 
     If the cluster rejects the spec's config, retry with the smallest sufficient max.message.bytes.
     """
-    for is_frugal in (False, True):
-        config = needs.to_set(spec, replication, is_frugal=is_frugal)
-        new = NewTopic(full_name, num_partitions=partitions, replication_factor=replication, config=config)
-        requested = admin.create_topics(
-            [new], operation_timeout=ANSWER_TIMEOUT_S, request_timeout=ANSWER_TIMEOUT_S, validate_only=only_try
+    for minimal_size_limit in (False, True):
+        config = requirements.build_config(spec, replication, minimal_size_limit=minimal_size_limit)
+        new_topic = NewTopic(full_name, num_partitions=partitions, replication_factor=replication, config=config)
+        futures = admin.create_topics(
+            [new_topic],
+            operation_timeout=RESPONSE_TIMEOUT_S,
+            request_timeout=RESPONSE_TIMEOUT_S,
+            validate_only=validate_only,
         )
-        made = requested[full_name]
-        is_refused = failed_with(made, KafkaError.POLICY_VIOLATION) or failed_with(made, KafkaError.INVALID_CONFIG)
-        if not is_refused:
+        future = futures[full_name]
+        is_rejected = failed_with(future, KafkaError.POLICY_VIOLATION) or failed_with(future, KafkaError.INVALID_CONFIG)
+        if not is_rejected:
             break
-    if failed_with(made, KafkaError.TOPIC_ALREADY_EXISTS):
+    if failed_with(future, KafkaError.TOPIC_ALREADY_EXISTS):
         return False
     try:
-        wait(f"create {full_name}", made, f"CREATE on the topic {full_name}")
+        wait_for_response(f"create {full_name}", future, f"CREATE on the topic {full_name}")
     except UsageError as error:
-        if not is_refused:
+        if not is_rejected:
             raise
         raise UsageError(
             f"{str(error).rstrip('.')}. If the cluster refuses a setting, name it in skip_topic_settings. This topic "
@@ -351,11 +362,11 @@ def create_topic(
     return True
 
 
-def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
+def _wait_for_leaders(admin: AdminClient, prefix: str, bootstrap: str) -> None:
     """Wait until each partition of the new topics has a leader. Before that they cannot be written."""
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     while True:
-        topics = _describe(admin, prefix, where).topics
+        topics = _describe_cluster(admin, prefix, bootstrap).topics
         ready = all(
             name in topics and all(partition.leader is not None for partition in topics[name].partitions)
             for name in load_topic_specs()
@@ -363,17 +374,17 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
         if ready:
             return
         if time.monotonic() > deadline:
-            raise no_answer("use the topics", "not every partition has a leader")
+            raise no_response_error("use the topics", "not every partition has a leader")
         time.sleep(0.05)
 
 
-def _partition_differences(
-    cluster: _ClusterTopics, prefix: str, pinned: int | None, wanted: int | None
+def _compare_partitions(
+    cluster: _ClusterTopics, prefix: str, pinned: int | None, requested: int | None
 ) -> list[TopicDifference]:
     """Report topics whose usable partition count differs from `requested`, or by default from the pinned count."""
     if pinned is None:
         return []
-    expected = wanted or pinned
+    expected = requested or pinned
     if expected == pinned:
         remedy = "add the missing partitions"
     else:
@@ -386,73 +397,77 @@ def _partition_differences(
     ]
 
 
-def _replication_differences(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> list[TopicDifference]:
+def _compare_replication(cluster: _ClusterTopics, prefix: str, requested: int | None) -> list[TopicDifference]:
     """Report replication factors that differ from `requested` or, without it, are below the default or exactly 2."""
     differences = []
     for name in cluster.topics:
-        least = wanted or cluster.default_replication(load_topic_specs()[name])
-        copies = cluster.replication(name)
-        if copies == wanted or (wanted is None and copies >= least and copies != 2):
+        minimum = requested or cluster.default_replication(load_topic_specs()[name])
+        replicas = cluster.replication(name)
+        if replicas == requested or (requested is None and replicas >= minimum and replicas != 2):
             continue
-        expected = str(wanted) if wanted else f"{max(least, 3) if copies == 2 else least} or more"
+        expected = str(requested) if requested else f"{max(minimum, 3) if replicas == 2 else minimum} or more"
         differences.append(
             TopicDifference(
                 topic_name(prefix, name),
                 "replication",
                 expected,
-                str(copies),
+                str(replicas),
                 "Kafka's kafka-reassign-partitions changes it",
             )
         )
     return differences
 
 
-def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, needs: TopicNeeds) -> TopicComparison:
+def _compare_settings(
+    admin: AdminClient, prefix: str, cluster: _ClusterTopics, requirements: TopicRequirements
+) -> TopicComparison:
     """Classify each topic setting as accepted, different or hidden."""
-    compared = TopicComparison()
+    comparison = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
-    described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S) if resources else {}
-    for resource, future in described.items():
+    futures = admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S) if resources else {}
+    for resource, future in futures.items():
         topic = resource.name
-        shown = {}
-        if not any(failed_with(future, code) for code in _NOT_SHOWN):
-            shown = wait(f"read the settings of {topic}", future, f"DESCRIBE_CONFIGS on the topic {topic}")
+        entries = {}
+        if not any(failed_with(future, code) for code in _UNSUPPORTED_CODES):
+            entries = wait_for_response(
+                f"read the settings of {topic}", future, f"DESCRIBE_CONFIGS on the topic {topic}"
+            )
         spec = load_topic_specs()[names[topic]]
-        copies = cluster.replication(names[topic])
-        for setting, expected in spec.topic_config(copies).items():
+        replicas = cluster.replication(names[topic])
+        for setting, expected in spec.topic_config(replicas).items():
             value = None
-            if setting in shown:
-                value = shown[setting].value
+            if setting in entries:
+                value = entries[setting].value
             if value is None:
-                if setting not in needs.skipped:
-                    compared.not_known.setdefault(setting, []).append(topic)
-            elif needs.is_enough(spec, copies, setting, str(value)):
-                compared.good.setdefault(topic, {})[setting] = str(value)
+                if setting not in requirements.skipped:
+                    comparison.hidden_settings.setdefault(setting, []).append(topic)
+            elif requirements.is_acceptable(spec, replicas, setting, str(value)):
+                comparison.accepted_settings.setdefault(topic, {})[setting] = str(value)
             else:
-                remedy = "ask the cluster's owner to set it" if setting in needs.skipped else _FIX
+                remedy = "ask the cluster's owner to set it" if setting in requirements.skipped else _FIX_CONFIG_HINT
                 if setting == MESSAGE_LIMIT:
-                    expected = str(needs.message_limit(spec.name))
+                    expected = str(requirements.message_limit(spec.name))
                     remedy = f"{remedy}; or lower max_body_bytes"
-                compared.differences.append(TopicDifference(topic, setting, expected, str(value), remedy))
-    return compared
+                comparison.differences.append(TopicDifference(topic, setting, expected, str(value), remedy))
+    return comparison
 
 
-def _fix_config(admin: AdminClient, brokers: list[int], compared: TopicComparison) -> list[str]:
+def _fix_config(admin: AdminClient, brokers: list[int], comparison: TopicComparison) -> list[str]:
     """Correct the fixable settings, wait until every broker has them, and return a message per change."""
-    done = []
+    actions = []
     # Wait for the accepted settings too: another process may have just fixed one, and it may still be propagating.
-    wanted = {topic: dict(settings) for topic, settings in compared.good.items()}
-    for difference in compared.differences:
-        if not difference.remedy.startswith(_FIX):
+    expected = {topic: dict(settings) for topic, settings in comparison.accepted_settings.items()}
+    for difference in comparison.differences:
+        if not difference.remedy.startswith(_FIX_CONFIG_HINT):
             continue
         entry = ConfigEntry(difference.what, difference.expected, incremental_operation=AlterConfigOpType.SET)
         resource = ConfigResource(ResourceType.TOPIC, difference.topic, incremental_configs=[entry])
-        altered = admin.incremental_alter_configs([resource], request_timeout=ANSWER_TIMEOUT_S)[resource]
-        needs = f"ALTER_CONFIGS on the topic {difference.topic}"
-        wait(f"set {difference.what} of {difference.topic}", altered, needs)
-        done.append(f"set {difference.what} of {difference.topic}: {difference.expected}, was {difference.actual}")
-        wanted.setdefault(difference.topic, {})[difference.what] = difference.expected
-    if wanted:
-        wait_for_every_broker(admin, brokers, wanted)
-    return done
+        future = admin.incremental_alter_configs([resource], request_timeout=RESPONSE_TIMEOUT_S)[resource]
+        required_acl = f"ALTER_CONFIGS on the topic {difference.topic}"
+        wait_for_response(f"set {difference.what} of {difference.topic}", future, required_acl)
+        actions.append(f"set {difference.what} of {difference.topic}: {difference.expected}, was {difference.actual}")
+        expected.setdefault(difference.topic, {})[difference.what] = difference.expected
+    if expected:
+        wait_for_every_broker(admin, brokers, expected)
+    return actions

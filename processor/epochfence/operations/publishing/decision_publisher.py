@@ -16,15 +16,15 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from epochfence.errors import AccessError, ClusterError, LogError
-from epochfence.log.committed_decision import decision_of
+from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import topic_facts
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Log
 from epochfence.operations.publishing.decision_positions import (
@@ -73,7 +73,7 @@ class DecisionPublisher:
         require_rights(admin, prefix, unused_topics=[OUTCOMES])
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
         self._topics = DecisionTopics(settings, bootstrap, admin, stopping, is_avro=options.is_avro)
-        source_id = topic_facts(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
+        source_id = fetch_topic_metadata(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
         path = Path(f"{options.state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
         self._file = stack.enter_context(closing(PositionFile(path, prefix)))
         self._first_start: Start | None = self._topics.find_start(self._file)
@@ -99,26 +99,28 @@ class DecisionPublisher:
         behind = {partition for partition, end in ends.items() if offsets[partition] < end}
         self._status.note_start(source, offsets)
         records = DecisionRecords(start.max_bytes, self._schema_id, with_bodies=self._options.with_bodies)
-        sealed = SealedRecords(source, self._decoder)
+        sealed = SealFilter(source, self._decoder)
         writer = GaplessWriter(self._settings, self._bootstrap, self._topics.target, start.max_bytes, self._stopping)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), source)
         save_at_s = 0.0
         with closing(writer), closing(reader.consumer):
-            reader.begin(offsets)
+            reader.assign(offsets)
             while (behind or self._options.follow) and not self._stopping():
-                batch = sealed.of(reader.fetch())
+                batch = sealed.add_batch(reader.fetch())
                 if time.monotonic() >= save_at_s:
                     self._topics.check_ids(start)
                     self._file.save(start.ids, start.positions)
                     save_at_s = time.monotonic() + _SAVE_EVERY_S
                 self._write(batch.records, start, records, writer)
-                behind -= {partition for partition, offset in batch.read_to.items() if offset >= ends[partition]}
-                self._status.note_published(batch.read_to, is_caught_up=not behind)
+                behind -= {
+                    partition for partition, offset in batch.delivered_offsets.items() if offset >= ends[partition]
+                }
+                self._status.note_published(batch.delivered_offsets, is_caught_up=not behind)
         self._file.save(start.ids, start.positions)
         if not self._stopping():
             self._topics.check_ids(start)
             for partition in ends:
-                sealed.refuse_cut_off(partition)
+                sealed.raise_if_cut_off(partition)
 
     def _first_offset(self, start: Start, partition: int) -> int:
         """Return the offset to read from. No look-back is needed: a saved position is known to be sealed."""
@@ -139,7 +141,7 @@ class DecisionPublisher:
         """Publish new decisions and advance `state.positions`, which must not be saved if this raises."""
         written = 0
         for record in sealed:
-            decision, partition, offset, _ = decision_of(self._topics.source, record, self._decoder)
+            decision, partition, offset, _ = decode_committed(self._topics.source, record, self._decoder)
             seq, _, published_seq = start.positions.get(partition, (0, 0, 0))
             if decision.seq <= seq:
                 continue

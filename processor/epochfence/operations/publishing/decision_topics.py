@@ -13,14 +13,14 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.interface import Bounds
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, wait
-from epochfence.log.kafka.errors import NO_ANSWER
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, wait_for_response
+from epochfence.log.kafka.errors import NO_RESPONSE_CODES
 from epochfence.log.kafka.options import lookup_config, reader_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
-from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, descriptions_of, topic_facts
-from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicNeeds
-from epochfence.log.kafka.topic_setup import provide_topic
-from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, published_decisions_spec, topic_name
+from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, fetch_topic_descriptions, fetch_topic_metadata
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements
+from epochfence.log.kafka.topic_setup import ensure_topic
+from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, load_published_decisions_spec, topic_name
 from epochfence.operations.publishing.decision_positions import (
     Position,
     PositionFile,
@@ -66,9 +66,15 @@ class DecisionTopics:
     def find_start(self, file: PositionFile) -> Start:
         """Create the target topic if needed, and read the state. Raises UsageError if the topic is unsuitable."""
         prefix = self._settings.topic_prefix
-        facts = topic_facts(self._admin, self._reader_config, prefix)
-        provide_topic(self._admin, published_decisions_spec(), prefix, self._bootstrap, TopicNeeds.of(self._settings))
-        source, target = descriptions_of(self._admin, [self.source, self.target], ANSWER_TIMEOUT_S)
+        facts = fetch_topic_metadata(self._admin, self._reader_config, prefix)
+        ensure_topic(
+            self._admin,
+            load_published_decisions_spec(),
+            prefix,
+            self._bootstrap,
+            TopicRequirements.from_settings(self._settings),
+        )
+        source, target = fetch_topic_descriptions(self._admin, [self.source, self.target], RESPONSE_TIMEOUT_S)
         if len(target.partitions) < facts.partition_count:
             raise UsageError(
                 f"the log has {facts.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
@@ -93,11 +99,11 @@ class DecisionTopics:
     def _fetch_target_config(self) -> dict[str, str]:
         """Return the target's config, or {} if the request is rejected. Raise if the cluster does not respond."""
         resource = ConfigResource(ResourceType.TOPIC, self.target)
-        (answer,) = self._admin.describe_configs([resource], request_timeout=ANSWER_TIMEOUT_S).values()
+        (answer,) = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S).values()
         try:
-            entries = wait(f"ask for the settings of {self.target}", answer)
+            entries = wait_for_response(f"ask for the settings of {self.target}", answer)
         except EpochfenceError:
-            if not answer.done() or any(failed_with(answer, code) for code in NO_ANSWER):
+            if not answer.done() or any(failed_with(answer, code) for code in NO_RESPONSE_CODES):
                 raise
             return {}
         return {name: entry.value for name, entry in entries.items() if entry.value is not None}
@@ -121,16 +127,16 @@ class DecisionTopics:
         found: list[Message] = []
         reader = CommittedReader(lookup_config(self._settings, self._bootstrap), self.target)
         with closing(reader.consumer):
-            reader.begin(unread)
+            reader.assign(unread)
             while unread:
                 if self._stopping():
                     raise Stopped
                 try:
-                    messages = reader.take(len(bounds), _POLL_S)
+                    messages = reader.poll_batch(len(bounds), _POLL_S)
                 except LogError as error:  # the record has just expired
                     raise ClusterError(str(error)) from None
                 found += messages
-                done = {*reader.ends, *(message.partition() for message in messages)}
+                done = {*reader.eof_offsets, *(message.partition() for message in messages)}
                 unread = {partition: offset for partition, offset in unread.items() if partition not in done}
         return found
 
@@ -159,7 +165,7 @@ class DecisionTopics:
     def check_ids(self, start: Start) -> None:
         """Raise ClusterError if either topic was deleted or recreated since `state` was fetched."""
         try:
-            described = descriptions_of(self._admin, [self.source, self.target])
+            described = fetch_topic_descriptions(self._admin, [self.source, self.target])
         except UsageError as error:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
             raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None

@@ -11,7 +11,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
-from epochfence.log.kafka.admin_requests import no_answer
+from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.options import decision_publisher_config, open_client
 from epochfence.log.kafka.reader import Stopped
 from epochfence.operations.publishing.target import write_error
@@ -61,7 +61,9 @@ class GaplessWriter:
             if self._stopping():
                 raise Stopped
             if time.monotonic() > deadline:
-                raise no_answer(f"write to {self._topic}", f"no acknowledgement in {_ACKNOWLEDGED_WITHIN_S:.0f} s")
+                raise no_response_error(
+                    f"write to {self._topic}", f"no acknowledgement in {_ACKNOWLEDGED_WITHIN_S:.0f} s"
+                )
         if self._errors:
             raise write_error(self._topic, self._errors[0])
         self._queued_bytes = 0

@@ -24,25 +24,25 @@ from confluent_kafka.admin import AdminClient
 from epochfence.audit.archive import default_extents
 from epochfence.audit.stories import fetch_input_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
-from epochfence.log.committed_decision import decision_of
+from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import (
     Bounds,
     CommittedRecord,
     LogRecord,
     PartitionHistory,
-    look_back_from,
+    get_lookback_offset,
 )
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, to_describe, wait
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
-from epochfence.log.kafka.producer import Delivered, EventProducer
+from epochfence.log.kafka.producer import DeliveryCallback, EventProducer
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, smallest_message_limit, topic_facts
-from epochfence.log.kafka.topic_requirements import TopicNeeds
-from epochfence.log.kafka.topic_setup import provide_outcomes
-from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, fetch_min_message_limit, fetch_topic_metadata
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.log.kafka.topic_setup import ensure_outcomes_topic
+from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import PUBLISHED_DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.operations.publishing.decision_publisher import DecisionPublisher
@@ -170,7 +170,7 @@ class _InputArchive:
         self._stop = stop
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
-        self.facts = topic_facts(admin, self._config, settings.topic_prefix)
+        self.facts = fetch_topic_metadata(admin, self._config, settings.topic_prefix)
         self.partitions = default_extents(self.facts)
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
@@ -202,11 +202,13 @@ class _Publisher:
         stack.callback(close_admin, admin)
         require_rights(admin, settings.topic_prefix, unused_topics=[PUBLISHED_DECISIONS])
         self._archive = stack.enter_context(closing(_InputArchive(settings, bootstrap, admin, stopping)))
-        self._topic = provide_outcomes(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
-        asked = describe_topics(admin, [self._topic], ANSWER_TIMEOUT_S)[self._topic]
-        described = wait(f"describe {self._topic}", asked, to_describe(self._topic))
+        self._topic = ensure_outcomes_topic(
+            admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings)
+        )
+        asked = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
+        described = wait_for_response(f"describe {self._topic}", asked, format_describe_acl(self._topic))
         schema_id = register_schema(settings, self._topic, outcome_schema_text(), stopping) if options.is_avro else None
-        self._records = OutcomeRecords(record_limit(smallest_message_limit(admin, [self._topic])), schema_id)
+        self._records = OutcomeRecords(record_limit(fetch_min_message_limit(admin, [self._topic])), schema_id)
         source = self._archive.facts.decisions_topic_id
         path = options.state_path(settings.topic_prefix, source)
         target = NO_TOPIC_ID if source == NO_TOPIC_ID else str(described.topic_id)
@@ -240,16 +242,20 @@ class _Publisher:
         behind = {number for number, at in positions.items() if at < bounds[number].high_watermark}
         self._status.note_start(topic, positions)
         read_to: dict[int, int] = {}
-        sealed = SealedRecords(topic, decoder, positions)
+        sealed = SealFilter(topic, decoder, positions)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
         with closing(reader.consumer), closing(EventProducer(sender_config(self._settings, self._bootstrap))) as out:
-            reader.begin({number: look_back_from(at, bounds[number].earliest) for number, at in positions.items()})
+            reader.assign(
+                {number: get_lookback_offset(at, bounds[number].earliest) for number, at in positions.items()}
+            )
             while not self._stopping():
-                batch = sealed.of(reader.fetch())
-                if batch.next_offsets:
-                    self._store.take(list(self._with_events(batch.records, decoder)), batch.next_offsets)
-                read_to |= batch.read_to
-                behind -= {number for number, at in batch.read_to.items() if at >= bounds[number].high_watermark}
+                batch = sealed.add_batch(reader.fetch())
+                if batch.resume_offsets:
+                    self._store.take(list(self._with_events(batch.records, decoder)), batch.resume_offsets)
+                read_to |= batch.delivered_offsets
+                behind -= {
+                    number for number, at in batch.delivered_offsets.items() if at >= bounds[number].high_watermark
+                }
                 if not behind:
                     self._write_due(out)
                     self._status.note_published(read_to)
@@ -262,7 +268,7 @@ class _Publisher:
         """Yield each decision about a call together with its input event, if available."""
         of_calls: dict[int, list[Decision]] = {}
         for record in records:
-            decision = decision_of(self._archive.facts.decisions_topic, record, decoder).decision
+            decision = decode_committed(self._archive.facts.decisions_topic, record, decoder).decision
             if decision.status is not None:
                 of_calls.setdefault(record.partition, []).append(decision)
         for number, decisions in of_calls.items():
@@ -281,7 +287,7 @@ class _Publisher:
             self._store.published(due)
             self._status.written += len(values)
 
-    def _produce(self, producer: EventProducer, key: bytes, value: bytes, delivered: Delivered) -> None:
+    def _produce(self, producer: EventProducer, key: bytes, value: bytes, delivered: DeliveryCallback) -> None:
         while True:
             try:
                 return producer.produce(self._topic, value, key, partition_of(key, self._partition_count), delivered)

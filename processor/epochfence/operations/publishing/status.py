@@ -25,7 +25,7 @@ from epochfence.engine.process.status_server import (
 )
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.options import admin_config
-from epochfence.log.kafka.reconnect import close_admin, lasting_admin
+from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -197,7 +197,7 @@ def _ask_for_ends(status: PublisherStatus, settings: Settings, bootstrap: str, o
         # An outage already shows in /ready and in the lag_seconds metric.
         with suppress(EpochfenceError, KafkaException):
             if admin is None:
-                admin = lasting_admin(admin_config(settings, bootstrap))
+                admin = create_reconnecting_admin(admin_config(settings, bootstrap))
             status.note_ends({number: end for (_, number), end in fetch_stable_offsets(admin, status.places).items()})
     if admin is not None:
         close_admin(admin)

@@ -8,9 +8,9 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
-from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
-from epochfence.log.kafka.admin_requests import as_person_reads, lost_topic
-from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
+from epochfence.log.kafka.admin_requests import lost_topic_error, translate_kafka_error
+from epochfence.log.kafka.errors import UNKNOWN_TOPIC_CODES
 from epochfence.log.topics import topic_name
 from epochfence.logger import Log
 from epochfence.settings import Settings
@@ -29,9 +29,9 @@ _REGISTER_TIMEOUT_MS = 60_000
 def require_rights(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
     """Raise AccessError if this client lacks a required `publisher` ACL, ignoring `unused_topics`."""
     unused = {topic_name(prefix, name) for name in unused_topics}
-    missing = missing_rights(admin, "publisher", prefix, (TOPIC,))
+    missing = find_missing_acls(admin, "publisher", prefix, (TOPIC,))
     needed = [right for right in missing if right.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
-    refuse_without("publisher", [right for right in needed if right.name not in unused])
+    raise_for_missing_acls("publisher", [right for right in needed if right.name not in unused])
 
 
 def register_schema(settings: Settings, topic: str, schema_text: str, stopping: Callable[[], bool]) -> int:
@@ -50,6 +50,6 @@ def record_limit(max_message_bytes: int | None) -> int:
 def write_error(topic: str, error: KafkaError) -> ClusterError | UsageError:
     if error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
         return UsageError(f"{topic} refuses a record as too large: raise its max.message.bytes to 1048576")
-    if error.code() in NO_TOPIC:
-        return lost_topic(topic, error.str())
-    return as_person_reads(f"write to {topic}", error, f"WRITE on the topic {topic}")
+    if error.code() in UNKNOWN_TOPIC_CODES:
+        return lost_topic_error(topic, error.str())
+    return translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}")
