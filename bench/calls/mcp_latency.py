@@ -101,7 +101,7 @@ def measure(packages: Sequence[Path], calls: int, bootstrap: str | None) -> list
 def _end_daemons(state_home: Path) -> None:
     """A daemon would wait a minute for the next client."""
     for folder in state_home.glob("epochfence/*/*/"):
-        daemon = DaemonFiles(folder).running()
+        daemon = DaemonFiles(folder).read_info()
         if daemon is not None and daemon.is_alive:
             os.kill(daemon.pid, signal.SIGTERM)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.drafts import FINISH
+from epochfence.mcp_proxy.authoring.drafts import FINISH_LINE
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
 from tests.support.processes.verbs import command_line, environment
@@ -88,7 +88,7 @@ def test_observed_calls_complete_a_guess_that_a_person_can_make_active(tmp_path:
         drafted = fence.config.read_text("utf-8")
         start = drafted.index("[tools.book]")
         others, from_book = drafted[:start], drafted[start:]
-        activated = from_book.replace("\n# undo", "\nundo", 2).replace(FINISH, "", 1)
+        activated = from_book.replace("\n# undo", "\nundo", 2).replace(FINISH_LINE, "", 1)
         fence.config.write_text(others + activated, "utf-8")
         with fence.client() as client:
             client.begin("book", seat="2", say_when="said")

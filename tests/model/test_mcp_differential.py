@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from epochfence.mcp_proxy.fence import recipients
-from epochfence.mcp_proxy.transport.client_presence import stream_notice
+from epochfence.mcp_proxy.transport.client_presence import build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import PassThrough
 from epochfence.testing import MemoryCluster, run
@@ -99,7 +99,7 @@ async def play(clients, calls, *, sends_timeouts):
             numbers[call] = await client.begin(call.tool, **call.arguments)
             notes_before[call] = client.read_notes
         elif sends_timeouts and call.reason == DROPPED:
-            await client.session.from_client(to_line(stream_notice(numbers[call], is_open=False)))
+            await client.session.handle_client_line(to_line(build_stream_notification(numbers[call], is_open=False)))
         elif sends_timeouts or call.reason == "stopped":
             await client.cancel(numbers[call], call.reason)
     await asyncio.sleep(120)
@@ -121,7 +121,7 @@ def answers_of(client):
 @pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(20))
 def test_the_proxy_changes_nothing_but_duplicates(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(recipients, "ONE_TURN_S", READING_S)
+    monkeypatch.setattr(recipients, "TURN_WINDOW_S", READING_S)
     calls, habit = plan(random.Random(seed)), HABITS[seed % len(HABITS)]
 
     async def both():

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.fence.accounts import account_of
-from epochfence.mcp_proxy.transport.servers import Greeting
+from epochfence.mcp_proxy.fence.accounts import identify_account
+from epochfence.mcp_proxy.transport.servers import Handshake
 from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
@@ -80,7 +80,7 @@ def test_an_undo_waits_for_a_client_of_its_account_and_no_secret_is_stored(shop:
 def test_a_server_behind_a_url_knows_only_its_headers_and_the_user() -> None:
     def account(headers: dict[str, str], user: str = "", **variables: str) -> Account:
         server = ServerConfig(name="web", url="http://127.0.0.1/", headers=headers)
-        return account_of(server, Greeting(variables, "/", user=user))
+        return identify_account(server, Handshake(variables, "/", user=user))
 
     bearer = {"Authorization": "Bearer ${TOKEN}"}
     assert account({}, TOKEN="a") == Account()
@@ -90,15 +90,15 @@ def test_a_server_behind_a_url_knows_only_its_headers_and_the_user() -> None:
 
 def test_a_new_token_is_the_same_account_if_it_names_its_user_and_else_may_be() -> None:
     def account(**variables: str) -> Account:
-        return account_of(ServerConfig(name="shop", command=["shop"]), Greeting(variables, "/"))
+        return identify_account(ServerConfig(name="shop", command=["shop"]), Handshake(variables, "/"))
 
     provider = Provider()
     provider.issuer = "https://issuer.example"
     ada, again, bob = (account(SHOP_TOKEN=provider.token_of(user)) for user in ("ada", "ada", "bob"))
-    assert (ada == again, ada.lasting == bob.lasting) == (True, False)
+    assert (ada == again, ada.stable_name == bob.stable_name) == (True, False)
     old, new = (account(API_KEY=secret, DB_URL=f"postgres://ada:{secret}@host/shop") for secret in ("old", "new"))
-    assert (old.name == new.name, old.lasting == new.lasting) == (False, True)
-    assert old.lasting != account(API_KEY="old", DB_URL="postgres://bob:old@host/shop").lasting
+    assert (old.name == new.name, old.stable_name == new.stable_name) == (False, True)
+    assert old.stable_name != account(API_KEY="old", DB_URL="postgres://bob:old@host/shop").stable_name
 
 
 def test_a_person_takes_a_success_back_in_its_own_account(shop: Fence) -> None:

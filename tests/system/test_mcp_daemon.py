@@ -11,12 +11,12 @@ import pytest
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy import daemon as module
-from epochfence.mcp_proxy.config import Config, config_of
-from epochfence.mcp_proxy.daemon import IDLE_S, Daemon
+from epochfence.mcp_proxy.config import Config, parse_config
+from epochfence.mcp_proxy.daemon import IDLE_TIMEOUT_S, Daemon
 from epochfence.mcp_proxy.fence import undo_sessions
-from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
+from epochfence.mcp_proxy.fence.undo_sessions import UndoSessionPool
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.servers import Greeting, server_of
+from epochfence.mcp_proxy.transport.servers import Handshake, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session
 from epochfence.testing import run
 from tests.support.mcp_peers import mcp_server
@@ -45,13 +45,13 @@ class Hosting(Daemon):
 
     served = 0
 
-    async def _load(self) -> NothingOwed:  # type: ignore[override]
+    async def _load_fence(self) -> NothingOwed:  # type: ignore[override]
         return NothingOwed()
 
-    async def _serve(self, link: socket.socket) -> None:
+    async def _serve_client(self, client_socket: socket.socket) -> None:
         self.served += 1
         await asyncio.sleep(600)
-        link.close()
+        client_socket.close()
 
 
 def door_of(folder: Path) -> socket.socket:
@@ -71,13 +71,15 @@ def come_in(folder: Path) -> socket.socket:
 def test_a_client_that_comes_in_the_last_second_of_the_idle_minute_is_served(tmp_path: Path) -> None:
     async def scene() -> None:
         loop = asyncio.get_running_loop()
-        daemon = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").make())
+        daemon = Hosting(
+            tmp_path / "config.toml", parse_config(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").create()
+        )
         living = asyncio.create_task(daemon.run(door_of(tmp_path)))
-        await asyncio.sleep(IDLE_S - 0.5)
+        await asyncio.sleep(IDLE_TIMEOUT_S - 0.5)
         with come_in(tmp_path):
             await living
         assert daemon.served == 1
-        assert loop.time() > 600 + IDLE_S
+        assert loop.time() > 600 + IDLE_TIMEOUT_S
 
     run(scene())
 
@@ -96,10 +98,12 @@ def test_a_client_that_waits_before_the_door_when_no_other_can_come_is_served(
     monkeypatch.setattr(module, "try_lock", come_first)
 
     async def scene() -> None:
-        daemon = Hosting(tmp_path / "config.toml", config_of(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").make())
+        daemon = Hosting(
+            tmp_path / "config.toml", parse_config(CONFIG, tmp_path), DaemonFiles(tmp_path / "place").create()
+        )
         await daemon.run(door_of(tmp_path))
         assert daemon.served == 1
-        assert asyncio.get_running_loop().time() > 600 + IDLE_S
+        assert asyncio.get_running_loop().time() > 600 + IDLE_TIMEOUT_S
 
     run(scene())
     links[0].close()
@@ -113,13 +117,15 @@ SERVER = Path(mcp_server.__file__)
 def serving(folder: Path) -> Config:
     """The config of a server whose effects are in this folder."""
     command = [sys.executable, str(SERVER), str(folder)]
-    return config_of(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', folder)
+    return parse_config(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', folder)
 
 
-def meet(care: UndoSessions, config: Config) -> UndoSessions:
+def meet(care: UndoSessionPool, config: Config) -> UndoSessionPool:
     """A client has connected."""
-    greeting = Greeting(environment(), ".")
-    care.meet(config.server, "ada", greeting, Session(server_of(config.server, greeting), PassThrough(), None))
+    greeting = Handshake(environment(), ".")
+    care.register_client(
+        config.server, "ada", greeting, Session(create_server(config.server, greeting), PassThrough(), None)
+    )
     return care
 
 
@@ -150,15 +156,15 @@ def test_a_server_that_does_not_begin_is_asked_again(
 ) -> None:
     async def scene() -> None:
         command = [sys.executable, "-c", STARTS_LATER, str(SERVER), str(tmp_path / "data"), str(tmp_path / "up"), says]
-        config = config_of(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', tmp_path)
-        care = meet(UndoSessions(config.server), config)
+        config = parse_config(f'[server]\nname = "seats"\ncommand = {json.dumps(command)}\n', tmp_path)
+        care = meet(UndoSessionPool(config.server), config)
         if raises is TimeoutError:
-            monkeypatch.setattr(undo_sessions, "_GREETING_S", 1)
+            monkeypatch.setattr(undo_sessions, "_HANDSHAKE_TIMEOUT_S", 1)
         with pytest.raises(raises):
-            await care.session_for("ada")
+            await care.get_session("ada")
         monkeypatch.undo()
         (tmp_path / "up").touch()
-        session = await care.session_for("ada")
+        session = await care.get_session("ada")
         assert (await session.call_tool("free_seat", {"seat": "1"})).result["content"][0]["text"] == "free"
         await session.close()
 
@@ -167,10 +173,10 @@ def test_a_server_that_does_not_begin_is_asked_again(
 
 def test_an_owed_undo_runs_on_the_server_that_the_config_names_now(tmp_path: Path) -> None:
     async def scene() -> None:
-        care = meet(UndoSessions(serving(tmp_path / "old").server), serving(tmp_path / "old"))
-        await (await care.session_for("ada")).call_tool("free_seat", {"seat": "1"})
-        session = await meet(care, serving(tmp_path / "new")).session_for("ada")
-        assert session is await care.session_for("ada")
+        care = meet(UndoSessionPool(serving(tmp_path / "old").server), serving(tmp_path / "old"))
+        await (await care.get_session("ada")).call_tool("free_seat", {"seat": "1"})
+        session = await meet(care, serving(tmp_path / "new")).get_session("ada")
+        assert session is await care.get_session("ada")
         await session.call_tool("free_seat", {"seat": "2"})
         assert mcp_server.done(tmp_path / "old")[-1] == "free 1"
         assert mcp_server.done(tmp_path / "new")[-1] == "free 2"
@@ -180,7 +186,7 @@ def test_an_owed_undo_runs_on_the_server_that_the_config_names_now(tmp_path: Pat
 
 
 def test_a_socket_outside_a_long_path_leaves_no_directory_behind(tmp_path: Path) -> None:
-    place, config = DaemonFiles(tmp_path / ("long" * 30)).make(), tmp_path / "config.toml"
+    place, config = DaemonFiles(tmp_path / ("long" * 30)).create(), tmp_path / "config.toml"
     with place.open_socket(config) as killed:
         first = Path(killed.getsockname()).parent
     door = place.open_socket(config)
@@ -188,10 +194,10 @@ def test_a_socket_outside_a_long_path_leaves_no_directory_behind(tmp_path: Path)
     assert (first.exists(), second.exists()) == (False, True)
 
     async def scene() -> None:
-        await Hosting(config, config_of(CONFIG, tmp_path), place).run(door)
+        await Hosting(config, parse_config(CONFIG, tmp_path), place).run(door)
 
     run(scene())
-    assert (second.exists(), place.folder.exists()) == (False, True)
+    assert (second.exists(), place.directory.exists()) == (False, True)
 
 
 def test_the_first_client_does_not_wait_for_the_import_of_the_logs_clients() -> None:

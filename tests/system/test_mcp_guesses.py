@@ -12,10 +12,10 @@ import pytest
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import check, probe
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.authoring.drafts import first_lines
+from epochfence.mcp_proxy.authoring.drafts import format_new_config
 from epochfence.mcp_proxy.config import ToolConfig, read_config
-from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
-from epochfence.mcp_proxy.state_directory import place_of
+from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, build_undo_request
+from epochfence.mcp_proxy.state_directory import get_daemon_files
 from tests.support.mcp_peers import store_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 
@@ -36,7 +36,7 @@ class Store:
         self.file, self.config = folder / "store.json", folder / "fence.toml"
         self.file.write_text(json.dumps(STORE))
         self.command = [sys.executable, store_server.__file__, str(self.file), *habits]
-        self.config.write_text(first_lines(self.config, self.command) + tools)
+        self.config.write_text(format_new_config(self.config, self.command) + tools)
         self.check()
 
     @property
@@ -44,14 +44,14 @@ class Store:
         return json.loads(self.file.read_text())
 
     def check(self) -> dict[str, ToolConfig]:
-        check.apply_draft(self.config, "", asyncio.run(check.examine(self.config)))
+        check.apply_draft(self.config, "", asyncio.run(check.assess_tools(self.config)))
         return read_config(self.config).tools
 
     def probe(self, tool: str, **arguments: Any) -> ToolConfig:
         """The half of the probe that judges the undo. Returns the table after the next check."""
-        acted = probe.Probe(self.config, tool, arguments, lambda _: None)
-        asyncio.run(acted.without())
-        acted.remember()
+        acted = probe.McpProbe(self.config, tool, arguments, lambda _: None)
+        asyncio.run(acted.run_unfenced())
+        acted.save_proof()
         assert self.state == STORE
         return self.check()[tool]
 
@@ -109,7 +109,9 @@ def test_a_proven_write_back_stores_the_old_value_or_deletes(
     monkeypatch.setattr(store_server, "HABITS", [habit])
 
     def undo(store: dict[str, str]) -> object:
-        return undo_request(proven, {"arguments": {"key": "k/1"}, "before": answer(store_server.get(store, "k/1"))})
+        return build_undo_request(
+            proven, {"arguments": {"key": "k/1"}, "before": answer(store_server.get(store, "k/1"))}
+        )
 
     assert undo({}) == ("delete", {"key": "k/1"})
     value = 'first "line"\nKey not found: k/1\n(end)'
@@ -123,7 +125,7 @@ def test_a_write_back_that_cannot_delete_is_not_tried_on_a_new_thing(tmp_path: P
         store.probe("put", key="new", value="v")
     proven = store.probe("put", key="old", value="v")
     with pytest.raises(NeedsPersonError, match="nothing to write back"):
-        undo_request(proven, {"arguments": {"key": "k"}, "before": answer("Key not found: k")})
+        build_undo_request(proven, {"arguments": {"key": "k"}, "before": answer("Key not found: k")})
 
 
 @pytest.mark.parametrize("habit", ["refuses", "overwrites"])
@@ -133,20 +135,23 @@ def test_a_proven_create_never_removes_a_thing_that_was_there(tmp_path: Path, ha
         store.probe("create_note", path="old", content="new")
     proven = store.probe("create_note", path="new.md", content="new")
     call = {"arguments": {"path": "a"}}
-    assert undo_request(proven, call | {"before_error": "the note a does not exist"}) == ("delete_note", {"path": "a"})
+    assert build_undo_request(proven, call | {"before_error": "the note a does not exist"}) == (
+        "delete_note",
+        {"path": "a"},
+    )
     for before in ({"before": answer("years of work")}, {"before_error": "the disk is busy"}, {}):
         with pytest.raises(NeedsPersonError):
-            undo_request(proven, call | before)
+            build_undo_request(proven, call | before)
 
 
 def test_a_proven_undo_by_position_takes_the_count_and_needs_the_success(tmp_path: Path) -> None:
     proven = Store(tmp_path).probe("insert_rows", start=1, count=3)
     done = {"result": answer("Inserted 2 rows")}
     for arguments in ({"start": 0, "count": 2}, {"start": 0}):
-        assert undo_request(proven, {"arguments": arguments} | done) == ("delete_rows", arguments)
+        assert build_undo_request(proven, {"arguments": arguments} | done) == ("delete_rows", arguments)
     for end in ({}, {"result": answer("The sheet is protected")}):
         with pytest.raises(NeedsPersonError):
-            undo_request(proven, {"arguments": {"start": 0}} | end)
+            build_undo_request(proven, {"arguments": {"start": 0}} | end)
 
 
 def test_a_guess_that_is_wrong_for_an_existing_thing_stays_a_comment(tmp_path: Path) -> None:
@@ -161,9 +166,11 @@ def test_without_a_tool_that_reads_a_guess_is_not_tried(tmp_path: Path) -> None:
     store = Store(tmp_path, "no-rows")
     with pytest.raises(EpochfenceError, match="has proved nothing"):
         store.probe("insert_rows", start=1, count=3)
-    ignoring = probe.Probe(Store(tmp_path).config, "insert_rows", {"start": 1}, lambda _: None, ignored=["list_rows"])
+    ignoring = probe.McpProbe(
+        Store(tmp_path).config, "insert_rows", {"start": 1}, lambda _: None, ignored_tools=["list_rows"]
+    )
     with pytest.raises(EpochfenceError, match="has proved nothing"):
-        asyncio.run(ignoring.without())
+        asyncio.run(ignoring.run_unfenced())
     assert store.state == STORE
 
 
@@ -218,9 +225,12 @@ def test_an_undo_from_the_answer_is_active_only_after_its_probe_and_for_its_swit
     assert store.probe("add_tags", tags=["new"]).undo_arguments == {"tags": "$.result.structuredContent.tags"}
     proven = store.probe("create_contact", text="Ada", mode="new")
     made = {"result": {"structuredContent": {"id": "7"}}}
-    assert undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "new"}}) == ("delete_contact", {"id": "7"})
+    assert build_undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "new"}}) == (
+        "delete_contact",
+        {"id": "7"},
+    )
     with pytest.raises(NeedsPersonError, match='only known for calls with mode = "new"'):
-        undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "merge"}})
+        build_undo_request(proven, made | {"arguments": {"text": "Bo", "mode": "merge"}})
 
 
 @pytest.mark.parametrize(
@@ -254,7 +264,7 @@ def test_a_write_back_that_would_lose_an_expiry_does_not_become_active(tmp_path:
     proven = Store(tmp_path, "expiry").probe("put", key="new", value="v")
     assert (proven.undo, proven.undo_new) == (None, "delete")
     older = Store(tmp_path, "expiry", tools=OLD_WRITE_BACK)
-    (put,) = [finding for finding in asyncio.run(check.examine(older.config)) if finding.tool.name == "put"]
+    (put,) = [finding for finding in asyncio.run(check.assess_tools(older.config)) if finding.tool.name == "put"]
     assert "the server has 'expire', and the undo writes an old value back without its expiry" in put.warnings
 
 
@@ -266,6 +276,6 @@ def test_serve_warns_once_of_an_undo_from_the_answer_unless_it_is_proven(tmp_pat
         store.probe("add_tags", tags=["new"])
     said: list[str] = []
     for _ in range(2):
-        place = place_of(store.config).make()
-        ConfigWarnings(store.config, read_config(store.config), place, said.append).at_the_start()
+        place = get_daemon_files(store.config).create()
+        ConfigWarnings(store.config, read_config(store.config), place, said.append).report_static_mistakes()
     assert ["An unproven undo can destroy data" in line for line in said] == [True] * (not is_probed)

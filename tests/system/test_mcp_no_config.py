@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.generated_config import write_config_for
+from epochfence.mcp_proxy.authoring.generated_config import write_default_config
 from epochfence.mcp_proxy.client_environment import SERVER_VARIABLE
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers import mcp_server
@@ -52,7 +52,7 @@ def test_the_next_client_gets_the_answer_of_a_dead_one_and_the_next_daemon_tells
 def test_the_name_in_the_log_is_that_of_the_server(tmp_path, monkeypatch, command: list[str], name: str) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv(SERVER_VARIABLE, "")
-    path = write_config_for(command)
+    path = write_default_config(command)
     assert "secret" not in path.read_text()
     server = read_config(path).server
     assert (server.name[:-9], server.command or [server.url], path.stat().st_mode & 0o777) == (name, command, 0o600)

@@ -14,7 +14,7 @@ from mcp import Client
 from mcp.client.oauth import BrowserAuth
 from starlette.responses import JSONResponse
 
-from epochfence.mcp_proxy.transport.listen_users import Users
+from epochfence.mcp_proxy.transport.listen_users import UpstreamAuthenticator
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
@@ -214,8 +214,10 @@ def test_claims_name_no_user_if_the_server_checks_no_signature() -> None:
     provider = Provider()
     provider.issuer = "https://issuer.example"
     with served(lambda _: JSONResponse({"result": {}}), lifespan="off") as origin:
-        users = Users(f"{origin}/mcp", {})
-        first, second = (asyncio.run(users.user_of(f"Bearer {provider.token_of('ada')}", origin)) for _ in range(2))
+        users = UpstreamAuthenticator(f"{origin}/mcp", {})
+        first, second = (
+            asyncio.run(users.authenticate(f"Bearer {provider.token_of('ada')}", origin)) for _ in range(2)
+        )
     assert (first.is_named, first.user == second.user) == (False, False)
 
 

@@ -123,9 +123,9 @@ def serve(
         return
     if public_url is not None or allow_origin:
         raise UsageError("--public-url and --allow-origin need --listen")
-    from epochfence.mcp_proxy.pipe import attach
+    from epochfence.mcp_proxy.pipe import run_pipe
 
-    raise typer.Exit(attach(file, observe=observe))
+    raise typer.Exit(run_pipe(file, observe=observe))
 
 
 def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> Path:
@@ -138,9 +138,9 @@ def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> P
         raise UsageError("name a config, a URL, or the server's command line after --")
     if observe:
         raise UsageError("--observe is for a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
-    from epochfence.mcp_proxy.authoring.generated_config import write_config_for
+    from epochfence.mcp_proxy.authoring.generated_config import write_default_config
 
-    return write_config_for(server)
+    return write_default_config(server)
 
 
 @mcp.command(epilog="Example: epochfence mcp check fence.toml --apply")
@@ -164,13 +164,13 @@ def check(
     - 1: there are warnings.
     """
     from epochfence.mcp_proxy.authoring import check as checking
-    from epochfence.mcp_proxy.authoring.drafts import first_lines
+    from epochfence.mcp_proxy.authoring.drafts import format_new_config
 
-    config_header = first_lines(file, server) if server else ""
+    config_header = format_new_config(file, server) if server else ""
     if file.exists():
-        checking.require_its_server(file, config_header)
+        checking.require_same_server(file, config_header)
         config_header = ""
-    assessments = asyncio.run(checking.examine(file, config_header))
+    assessments = asyncio.run(checking.assess_tools(file, config_header))
     if apply:
         checking.apply_draft(file, config_header, assessments)
     _print_assessments(assessments, config_header, file, applied=apply, as_json=as_json)
@@ -189,17 +189,17 @@ def login(target: TargetArgument) -> None:
     - 0: you are signed in.
     - 1: the login was declined, or it failed.
     """
-    from epochfence.mcp_proxy.transport.login import server_named, sign_in
+    from epochfence.mcp_proxy.transport.login import resolve_login_target, sign_in
 
-    typer.echo(f"signed in: {asyncio.run(sign_in(server_named(target)))}")
+    typer.echo(f"signed in: {asyncio.run(sign_in(resolve_login_target(target)))}")
 
 
 @mcp.command(epilog="Example: epochfence mcp logout fence.toml")
 def logout(target: TargetArgument) -> None:
     """Delete the tokens of a login, and ask the provider to revoke them."""
-    from epochfence.mcp_proxy.transport.login import server_named, sign_out
+    from epochfence.mcp_proxy.transport.login import resolve_login_target, sign_out
 
-    is_revoked = asyncio.run(sign_out(server_named(target)))
+    is_revoked = asyncio.run(sign_out(resolve_login_target(target)))
     if is_revoked is None:
         typer.echo("there is no login for this server")
     else:
@@ -228,9 +228,9 @@ def status(
     from epochfence.mcp_proxy import status as config_status
 
     configure_logs()
-    statuses = asyncio.run(config_status.statuses(file))
+    statuses = asyncio.run(config_status.fetch_statuses(file))
     _print_statuses(statuses, as_json=as_json)
-    if any(call.state == config_status.LOOK or call.waits for report in statuses for call in report.calls):
+    if any(call.state == config_status.STATE_ESCALATED or call.waits for report in statuses for call in report.calls):
         raise typer.Exit(1)
     if any(report.why is not None for report in statuses):
         raise typer.Exit(ClusterError.exit_code)
@@ -265,7 +265,7 @@ def probe(
     - 1: an undo is wrong or has failed, a guess is not verified, or the server failed.
     """
     from epochfence.logger import configure_logs
-    from epochfence.mcp_proxy.authoring.probe import Probe
+    from epochfence.mcp_proxy.authoring.probe import McpProbe
     from epochfence.mcp_proxy.authoring.undo_trial import WrongUndoError
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
@@ -274,31 +274,31 @@ def probe(
         ToolRequest(name, parse_tool_arguments(text or "{}"))
         for name, _, text in (spec.partition(" ") for spec in read or [])
     ]
-    undo_probe = Probe(
+    undo_probe = McpProbe(
         file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, read_requests, ignore or ()
     )
     if not apply:
-        undo = undo_probe.undo or "the guess of `mcp check`"
+        undo = undo_probe.undo_tool or "the guess of `mcp check`"
         typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")
     try:
-        asyncio.run(undo_probe.without())
+        asyncio.run(undo_probe.run_unfenced())
         typer.echo("  the effect was LEFT STANDING, until the probe cleaned up\n\nWith the fence")
-        is_escalated = asyncio.run(undo_probe.fenced())
+        is_escalated = asyncio.run(undo_probe.run_fenced())
     except WrongUndoError:
-        typer.echo(f"\n{undo_probe.report()}")
+        typer.echo(f"\n{undo_probe.build_report()}")
         raise
     if is_escalated:
-        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.report()}")
+        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.build_report()}")
         raise typer.Exit(1)
     if not undo_probe.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
-        typer.echo(f"  name a call that reads it with --read\n\n{undo_probe.report()}")
-        raise typer.Exit(int(undo_probe.undo is None))
-    typer.echo(f"  nothing was left: the state reads as before the call\n\n{undo_probe.report()}")
-    undo_probe.remember()
-    if undo_probe.undo is None:
+        typer.echo(f"  name a call that reads it with --read\n\n{undo_probe.build_report()}")
+        raise typer.Exit(int(undo_probe.undo_tool is None))
+    typer.echo(f"  nothing was left: the state reads as before the call\n\n{undo_probe.build_report()}")
+    undo_probe.save_proof()
+    if undo_probe.undo_tool is None:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
 
 
@@ -320,7 +320,7 @@ def _print_assessments(
 ) -> None:
     """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
     from epochfence.cli._lines import Cell, LinePrinter, no_wrap
-    from epochfence.mcp_proxy.authoring.check import completions, draft
+    from epochfence.mcp_proxy.authoring.check import format_new_tables, format_table_additions
     from epochfence.text.printable import printable
 
     printer = LinePrinter()
@@ -331,14 +331,14 @@ def _print_assessments(
     width = max([4, *(len(printable(assessment.tool.name)) for assessment in assessments)])
     printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
     for assessment in assessments:
-        fenced = "yes" if assessment.fenced is not None else ""
+        fenced = "yes" if assessment.config is not None else ""
         printer.print_row(
-            [Cell(printable(assessment.tool.name), width), Cell(fenced, 6), Cell(printable(assessment.undone))]
+            [Cell(printable(assessment.tool.name), width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))]
         )
     for assessment in assessments:
         for warning in assessment.warnings:
             printer.print_text(f"[tools.{printable(assessment.tool.name)}]: {printable(warning)}")
-    draft_text = config_header + completions(assessments) + draft(assessments)
+    draft_text = config_header + format_table_additions(assessments) + format_new_tables(assessments)
     if draft_text:
         printer.print_text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
         for line in draft_text.splitlines():
@@ -374,5 +374,5 @@ def _print_probe_step(step: "ProbeStep") -> None:
     from epochfence.text.printable import printable
 
     printer = LinePrinter()
-    printer.print_text(f"  {step.at_s:5.2f} s  {step.who:8}{printable(' '.join(step.what.split()))}")
+    printer.print_text(f"  {step.elapsed_s:5.2f} s  {step.actor:8}{printable(' '.join(step.action.split()))}")
     printer.flush()

@@ -18,35 +18,41 @@ MASK = "**********"
 """Replaces secrets in stored data."""
 SERVER_VARIABLE = "_EPOCHFENCE_SERVER"
 """Holds the server's command or URL as JSON when the user gave no config. Kept off disk: it may contain secrets."""
-_NAMES_THE_LOG = re.compile(r"(?i)EPOCHFENCE_(LOG|BOOTSTRAP_SERVERS|TOPIC_PREFIX|CONFIG)|XDG_DATA_HOME")
-_READ_BY_THE_DAEMON = re.compile(r"(?i)EPOCHFENCE_.*|XDG_DATA_HOME|HOME|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)")
+_LOG_VARIABLES = re.compile(r"(?i)EPOCHFENCE_(LOG|BOOTSTRAP_SERVERS|TOPIC_PREFIX|CONFIG)|XDG_DATA_HOME")
+_DAEMON_VARIABLES = re.compile(r"(?i)EPOCHFENCE_.*|XDG_DATA_HOME|HOME|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)")
 
 
-def daemon_environment(config: Path) -> dict[str, str]:
+def build_daemon_environment(config_path: Path) -> dict[str, str]:
     """Copy the environment, making relative paths absolute because the daemon runs in the config's directory."""
     environment = dict(os.environ)
-    if settings := environment.get(CONFIG_VARIABLE):
-        environment[CONFIG_VARIABLE] = str(Path(settings).expanduser().absolute())
-    relative = re.fullmatch(r"file:([^/~].*)", environment.get("EPOCHFENCE_LOG", ""))
-    if relative and not _is_beside_config(Path(relative[1]), config):
-        environment["EPOCHFENCE_LOG"] = f"file:{Path(relative[1]).absolute()}"
+    if settings_path := environment.get(CONFIG_VARIABLE):
+        environment[CONFIG_VARIABLE] = str(Path(settings_path).expanduser().absolute())
+    relative_log = re.fullmatch(r"file:([^/~].*)", environment.get("EPOCHFENCE_LOG", ""))
+    if relative_log and not _should_use_legacy_log_path(Path(relative_log[1]), config_path):
+        environment["EPOCHFENCE_LOG"] = f"file:{Path(relative_log[1]).absolute()}"
     return environment
 
 
-def _is_beside_config(log: Path, config: Path) -> bool:
+def _should_use_legacy_log_path(log_path: Path, config_path: Path) -> bool:
     """Return whether to resolve a relative log path against the config's directory, as releases up to 0.4.0 did.
 
     This applies if the log already exists there, or can be created only there.
     """
-    beside = config.resolve().parent / log
-    if beside.exists():
+    legacy_path = config_path.resolve().parent / log_path
+    if legacy_path.exists():
         return True
-    return not os.path.lexists(log) and not os.access(log.parent, os.W_OK) and os.access(beside.parent, os.W_OK)
+    return (
+        not os.path.lexists(log_path)
+        and not os.access(log_path.parent, os.W_OK)
+        and os.access(legacy_path.parent, os.W_OK)
+    )
 
 
-def context_of(environment: dict[str, str]) -> list[str]:
+def compute_context_digests(environment: dict[str, str]) -> list[str]:
     """Return `[digest of the variables that select the event log, digest of the entire context]`."""
     variables = sorted(environment.items())
-    settings = [(name, value) for name, value in variables if _READ_BY_THE_DAEMON.fullmatch(name)]
-    log = [(name, value) for name, value in variables if _NAMES_THE_LOG.fullmatch(name)]
-    return [hashlib.sha256(ascii(part).encode()).hexdigest()[:16] for part in (log, [settings, process_attributes()])]
+    settings = [(name, value) for name, value in variables if _DAEMON_VARIABLES.fullmatch(name)]
+    log_vars = [(name, value) for name, value in variables if _LOG_VARIABLES.fullmatch(name)]
+    return [
+        hashlib.sha256(ascii(part).encode()).hexdigest()[:16] for part in (log_vars, [settings, process_attributes()])
+    ]

@@ -36,14 +36,14 @@ from pydantic import (
 
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
-from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, parts_of, paths_in, steps_of, uses
+from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, iter_nodes, iter_paths, parse_path, uses_root
 from epochfence.text.input import read_file
 
 Template = dict[str, Any]
 """Tool arguments that may contain paths, which are resolved for each call."""
 
 
-def _pattern(text: str) -> str:
+def _validate_pattern(text: str) -> str:
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
@@ -51,21 +51,21 @@ def _pattern(text: str) -> str:
     return text
 
 
-def _path(text: str) -> str:
+def _validate_path(text: str) -> str:
     if not is_path(text):
         raise ValueError("must be a path, as $.arguments.order")
-    _template({"": text})
+    _validate_template({"": text})
     return text
 
 
-def _resources(value: object) -> object:
+def _normalize_resources(value: object) -> object:
     """Normalize the `resource` setting to a list of strings, or a dict of such lists."""
     if isinstance(value, dict):
-        return {kind: _texts(texts) for kind, texts in value.items()}
-    return _texts(value)
+        return {kind: _to_string_list(names) for kind, names in value.items()}
+    return _to_string_list(value)
 
 
-def _texts(value: object) -> list[str]:
+def _to_string_list(value: object) -> list[str]:
     if isinstance(value, str):
         return [value]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
@@ -73,23 +73,23 @@ def _texts(value: object) -> list[str]:
     raise ValueError('must be a path or a name, a list of them, or a table such as { file = "$.arguments.path" }')
 
 
-def _template(template: Any) -> Any:
+def _validate_template(template: Any) -> Any:
     """Validate the paths and `$match` patterns in a template."""
-    for path in paths_in(template):
+    for path in iter_paths(template):
         try:
-            steps_of(path)
+            parse_path(path)
         except PathError as error:
             raise ValueError(str(error)) from None
-    for part in parts_of(template):
-        if isinstance(part, dict) and IN in part:
-            pattern = part.get(MATCH)
-            if not isinstance(pattern, str) or not re.compile(_pattern(pattern)).groups:
+    for node in iter_nodes(template):
+        if isinstance(node, dict) and IN in node:
+            pattern = node.get(MATCH)
+            if not isinstance(pattern, str) or not re.compile(_validate_pattern(pattern)).groups:
                 raise ValueError(f"`{IN}` needs `{MATCH}`, a pattern with a group in brackets, as 'id: (\\w+)'")
     return template
 
 
-Pattern = Annotated[str, AfterValidator(_pattern)]
-Arguments = Annotated[Template, AfterValidator(_template)]
+Pattern = Annotated[str, AfterValidator(_validate_pattern)]
+ArgumentsTemplate = Annotated[Template, AfterValidator(_validate_template)]
 
 
 class _TomlTable(BaseModel):
@@ -109,12 +109,14 @@ class ToolConfig(_TomlTable):
     time, its client reads that it is still under way."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
     """Time in which a call without an answer may still take effect. The default is the server's `settle_s`."""
-    resource: Annotated[list[str] | dict[str, list[str]], BeforeValidator(_resources), AfterValidator(_template)] = []
+    resource: Annotated[
+        list[str] | dict[str, list[str]], BeforeValidator(_normalize_resources), AfterValidator(_validate_template)
+    ] = []
     """Names or paths. Calls with a common value run one after another. A table says the kind of each thing, and
     then the kinds must be equal too."""
     undo: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect."""
-    undo_arguments: Arguments = {}
+    undo_arguments: ArgumentsTemplate = {}
     undo_covers: list[str] | None = None
     """The arguments that `undo` is right for. If a call has another one, such as `overwrite`, the call is escalated."""
     undo_only_if: dict[str, Any] = {}
@@ -122,7 +124,7 @@ class ToolConfig(_TomlTable):
     leave the argument out."""
     undo_new: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect if `before` has found nothing."""
-    undo_new_arguments: Arguments = {}
+    undo_new_arguments: ArgumentsTemplate = {}
     needs_answer: Pattern | None = None
     """If set, the undo runs only after a successful answer that matches this. Otherwise the call is escalated."""
     absent: Pattern | None = None
@@ -135,33 +137,33 @@ class ToolConfig(_TomlTable):
     """If a successful answer of this tool matches this, the tool had no effect."""
     doubtful: Pattern | None = None
     """If an error of this tool matches this, its effect is in doubt, and the call is undone."""
-    key: Annotated[str, AfterValidator(_path)] | None = None
+    key: Annotated[str, AfterValidator(_validate_path)] | None = None
     """The identity of an effect. A second call with the same key gets the result of the first one."""
     before: str | None = Field(default=None, min_length=1)
     """A tool that reads the data that this tool will overwrite."""
-    before_arguments: Arguments = {}
+    before_arguments: ArgumentsTemplate = {}
     before_absent: Pattern | None = None
     """If this matches an error of `before`, or the whole text of its answer, there was nothing."""
     lookup: str | None = Field(default=None, min_length=1)
     """A tool that finds the call's effect if the answer was lost. Its answer takes the place of the lost one."""
-    lookup_arguments: Arguments = {}
+    lookup_arguments: ArgumentsTemplate = {}
     lookup_absent: Pattern | None = None
     """If this matches an error or an answer of `lookup`, it has found nothing. Default: see `lookups`."""
     unlogged: list[str] | None = None
     """The arguments that are masked in all that is stored. `[]` also turns off the masking by name and schema."""
 
     @model_validator(mode="after")
-    def _needs_no_secret(self) -> "ToolConfig":
-        for path in paths_in(self.templates):
-            if any(steps_of(path)[:2] in (("arguments",), ("arguments", name)) for name in self.unlogged or ()):
+    def _reject_paths_to_unlogged_arguments(self) -> "ToolConfig":
+        for path in iter_paths(self.templates):
+            if any(parse_path(path)[:2] in (("arguments",), ("arguments", name)) for name in self.unlogged or ()):
                 raise ValueError(f"{path} needs an argument that `unlogged` keeps out of the log")
         return self
 
     @model_validator(mode="after")
-    def _fits_together(self) -> "ToolConfig":
+    def _validate_key_dependencies(self) -> "ToolConfig":
         """Reject keys set without a key they depend on, and paths to values that are not yet available when needed."""
-        undo = "undo_new" if self.undo_new else "undo"
-        needs = {
+        undo_key = "undo_new" if self.undo_new else "undo"
+        dependencies = {
             "undo_arguments": "undo",
             "undo_covers": "undo",
             "undo_new_arguments": "undo_new",
@@ -170,21 +172,21 @@ class ToolConfig(_TomlTable):
             "before_arguments": "before",
             "lookup_arguments": "lookup",
             "lookup_absent": "lookup",
-            "undo_only_if": undo,
-            "undo_failed": undo,
-            "absent": undo,
+            "undo_only_if": undo_key,
+            "undo_failed": undo_key,
+            "absent": undo_key,
         }
-        for name, needed in needs.items():
-            if getattr(self, name) and getattr(self, needed) is None:
-                raise ValueError(f"`{name}` needs `{needed}`")
-        if uses(self.undo_arguments, "before") and self.before is None:
+        for name, dependency in dependencies.items():
+            if getattr(self, name) and getattr(self, dependency) is None:
+                raise ValueError(f"`{name}` needs `{dependency}`")
+        if uses_root(self.undo_arguments, "before") and self.before is None:
             raise ValueError("`undo_arguments` needs $.before, but `before` names no tool that reads it")
         if self.max_timeout_s is not None and self.max_timeout_s < self.timeout_s:
             raise ValueError("`max_timeout_s` must not be shorter than `timeout_s`")
-        if uses(self.lookup_arguments, "result"):
+        if uses_root(self.lookup_arguments, "result"):
             raise ValueError("`lookup` is for a call without an answer, so `lookup_arguments` cannot use $.result")
         for name in ("key", "resource", "before_arguments"):
-            if uses(getattr(self, name), "result") or uses(getattr(self, name), "before"):
+            if uses_root(getattr(self, name), "result") or uses_root(getattr(self, name), "before"):
                 raise ValueError(f"`{name}` is needed before the call: only $.arguments and $.meta are known then")
         return self
 
@@ -196,7 +198,7 @@ class ToolConfig(_TomlTable):
     @cached_property
     def needs_result(self) -> bool:
         """Whether the undo depends on the tool's result."""
-        return self.needs_answer is not None or uses([self.undo_arguments, self.undo_new_arguments], "result")
+        return self.needs_answer is not None or uses_root([self.undo_arguments, self.undo_new_arguments], "result")
 
     @property
     def templates(self) -> list[Any]:
@@ -206,8 +208,8 @@ class ToolConfig(_TomlTable):
     @property
     def calls(self) -> dict[str, tuple[str, Template]]:
         """The configured helper tools, as `{config key: (tool name, arguments template)}`."""
-        named = {key: getattr(self, key) for key in ("before", "undo", "undo_new", "lookup")}
-        return {key: (name, getattr(self, f"{key}_arguments")) for key, name in named.items() if name is not None}
+        tool_by_key = {key: getattr(self, key) for key in ("before", "undo", "undo_new", "lookup")}
+        return {key: (name, getattr(self, f"{key}_arguments")) for key, name in tool_by_key.items() if name is not None}
 
 
 class OAuth(_TomlTable):
@@ -223,7 +225,7 @@ class OAuth(_TomlTable):
     redirect_uri: str | None = None
 
     @model_validator(mode="after")
-    def _names_a_client(self) -> "OAuth":
+    def _validate_registered_client(self) -> "OAuth":
         if (self.client_id is None) != (self.issuer is None):
             raise ValueError("`client_id` and `issuer` need each other")
         for name in ("client_secret", "redirect_uri"):
@@ -261,7 +263,7 @@ class ServerConfig(_TomlTable):
     """Whether `on_attention` also runs when a call needs an operator no longer."""
 
     @model_validator(mode="after")
-    def _is_somewhere(self) -> "ServerConfig":
+    def _validate_command_or_url(self) -> "ServerConfig":
         """Require exactly one of `command` and `url`, and reject keys that apply only to the other."""
         if (self.command is None) == (self.url is None):
             raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
@@ -297,8 +299,8 @@ class Config(_TomlTable):
 
     @field_validator("tools")
     @classmethod
-    def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
-        doubtful = known.data["server"].doubtful if "server" in known.data else None
+    def _apply_server_defaults(cls, tools: dict[str, ToolConfig], info: ValidationInfo) -> dict[str, ToolConfig]:
+        doubtful = info.data["server"].doubtful if "server" in info.data else None
         return {
             name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
             for name, tool in tools.items()
@@ -307,18 +309,18 @@ class Config(_TomlTable):
 
 def read_config(path: Path) -> Config:
     """Load a config file. If it is invalid, raise UsageError naming the file, table and key."""
-    config = config_of(read_file(path), path)
+    config = parse_config(read_file(path), path)
     # A generated config masks the command or URL, which may contain secrets. The real value is in the environment.
     if config.server.command == [MASK] and SERVER_VARIABLE in os.environ:
         server = config.server.model_dump(exclude={"command"}) | json.loads(os.environ[SERVER_VARIABLE])
         try:
             return Config.model_validate({"server": server})
         except ValidationError as error:
-            raise UsageError("; ".join(_misfits(error))) from None
+            raise UsageError("; ".join(_format_validation_errors(error))) from None
     return config
 
 
-def config_of(text: str, path: Path) -> Config:
+def parse_config(text: str, path: Path) -> Config:
     """Parse TOML text. `path` is used only in error messages."""
     try:
         return Config.model_validate(tomllib.loads(text))
@@ -327,10 +329,10 @@ def config_of(text: str, path: Path) -> Config:
     except RecursionError:
         raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except ValidationError as error:
-        raise UsageError(f"{path}: " + "; ".join(_misfits(error))) from None
+        raise UsageError(f"{path}: " + "; ".join(_format_validation_errors(error))) from None
 
 
-def _misfits(error: ValidationError) -> Iterator[str]:
+def _format_validation_errors(error: ValidationError) -> Iterator[str]:
     """Yield one message per validation error, naming its table and key. Omit values, which may be secrets."""
     for detail in error.errors():
         location = [str(step) for step in detail["loc"]]
@@ -343,19 +345,19 @@ def _misfits(error: ValidationError) -> Iterator[str]:
             model = OAuth
         elif depth == 1:
             model = ServerConfig
-        where = f"[{'.'.join(table)}]" if table else "the file"
+        table_label = f"[{'.'.join(table)}]" if table else "the file"
         if detail["type"] == "extra_forbidden":
-            known = Config.model_fields if not key and depth == 1 else model.model_fields
+            valid_keys = Config.model_fields if not key and depth == 1 else model.model_fields
             name = key or table[-1]
-            alike = get_close_matches(name, known, n=1)
-            hint = f"; did you mean `{alike[0]}`?" if alike else f"; there are {', '.join(known)}"
-            yield f"{where if key else 'the file'} has `{name}`, which is not a key{hint}"
+            suggestions = get_close_matches(name, valid_keys, n=1)
+            hint = f"; did you mean `{suggestions[0]}`?" if suggestions else f"; there are {', '.join(valid_keys)}"
+            yield f"{table_label if key else 'the file'} has `{name}`, which is not a key{hint}"
         elif detail["type"] == "missing" and not key:
-            yield f"{where} is missing"
+            yield f"{table_label} is missing"
         elif detail["type"] == "missing":
-            yield f"{where} has no `{key}`" + (", the name of its tools in the log" if key == "name" else "")
+            yield f"{table_label} has no `{key}`" + (", the name of its tools in the log" if key == "name" else "")
         else:
             message = detail["msg"].removeprefix("Value error, ")
             if key:
                 message = f"`{key}`: {message}"
-            yield f"{where} {message}"
+            yield f"{table_label} {message}"

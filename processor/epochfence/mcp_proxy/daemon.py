@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log, configure_logs
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.authoring.observed import note_answer
+from epochfence.mcp_proxy.authoring.observed import record_observation
 from epochfence.mcp_proxy.config import Config, read_config
-from epochfence.mcp_proxy.fence.accounts import account_of
-from epochfence.mcp_proxy.fence.undo_sessions import UndoSessions
-from epochfence.mcp_proxy.old_servers import OldServers
-from epochfence.mcp_proxy.pipe import END
-from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
-from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, LongLine, lines_of
-from epochfence.mcp_proxy.transport.servers import Greeting, ServerProcess, server_of, with_user
-from epochfence.mcp_proxy.transport.session import FollowedTask, PassThrough, Session
+from epochfence.mcp_proxy.fence.accounts import identify_account
+from epochfence.mcp_proxy.fence.undo_sessions import UndoSessionPool
+from epochfence.mcp_proxy.old_servers import LingeringServers
+from epochfence.mcp_proxy.pipe import END_MARKER
+from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, read_lines
+from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, create_server, with_user
+from epochfence.mcp_proxy.transport.session import PassThrough, Session, TrackedTask
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.inheritance import MOST_FILES
 from epochfence.system.locks import try_lock, unlock
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
 log = Log()
 
-IDLE_S = 60.0
-_LAST_WORDS_S = 5.0
+IDLE_TIMEOUT_S = 60.0
+_DRAIN_TIMEOUT_S = 5.0
 """How long to keep reading remaining output from a server or client during shutdown."""
 _CHUNK_BYTES = 1 << 16
 
@@ -52,113 +52,117 @@ _CHUNK_BYTES = 1 << 16
 class Daemon:
     """Accepts client connections and runs a `Session` for each."""
 
-    def __init__(self, path: Path, config: Config, files: DaemonFiles) -> None:
-        self._path = path
+    def __init__(self, config_path: Path, config: Config, files: DaemonFiles) -> None:
+        self._config_path = config_path
         self._config = config
         self._files = files
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
-        self._clients = RunningTasks()
-        self._fenced_tasks: dict[str, dict[str, FollowedTask]] = {}
-        self._old_servers = OldServers()
-        self._undo_sessions = UndoSessions(config.server)
+        self._client_tasks = RunningTasks()
+        self._fenced_tasks_by_account: dict[str, dict[str, TrackedTask]] = {}
+        self._lingering_servers = LingeringServers()
+        self._undo_sessions = UndoSessionPool(config.server)
 
     async def run(self, listener: socket.socket) -> None:
         """Serve clients until the daemon has been idle for `IDLE_TIMEOUT_S`."""
         # Stop any servers left behind by a killed daemon.
-        ending = asyncio.gather(*map(end_orphaned_group, self._files.servers.glob("*")))
-        accepting = asyncio.create_task(self._accept_clients(listener))
-        fence = await self._load()
+        orphan_cleanup = asyncio.gather(*map(end_orphaned_group, self._files.server_pids.glob("*")))
+        accept_task = asyncio.create_task(self._accept_clients(listener))
+        fence = await self._load_fence()
         # They must exit before the fence undoes their calls, or an effect could land after its undo.
-        await ending
-        holding = asyncio.create_task(fence.run())
+        await orphan_cleanup
+        fence_task = asyncio.create_task(fence.run())
         # Clients connect under the start lock, so holding it keeps them out between the last idle check and shutdown.
         with self._files.start_lock.open("w") as lock:
-            while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, listener)):
+            while not (
+                await self._wait_until_idle(fence) and try_lock(lock) and await self._is_still_idle(fence, listener)
+            ):
                 unlock(lock)
-            accepting.cancel()
+            accept_task.cancel()
             address = listener.getsockname()
             listener.close()
             self._files.remove_socket(Path(address))
-        fence.leave()
-        await holding
+        fence.stop()
+        await fence_task
         await self._undo_sessions.close()
         log.info("the daemon ends, because there is no work")
 
-    async def _load(self) -> "ProxyFence":
+    async def _load_fence(self) -> "ProxyFence":
         """Create the fence. Import it in a thread, because the import takes longer than starting a server."""
         module = await in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
-        fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.session_for)
+        fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.get_session)
         self._fence.set_result(fence)
         return fence
 
-    async def _was_idle(self, fence: "ProxyFence") -> bool:
+    async def _wait_until_idle(self, fence: "ProxyFence") -> bool:
         """Wait for `IDLE_TIMEOUT_S` of continuous inactivity, and return whether the daemon is still idle."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + IDLE_S
-        while loop.time() < until_s:
-            if self._clients or not fence.is_idle:
-                until_s = loop.time() + IDLE_S
+        deadline_s = loop.time() + IDLE_TIMEOUT_S
+        while loop.time() < deadline_s:
+            if self._client_tasks or not fence.is_idle:
+                deadline_s = loop.time() + IDLE_TIMEOUT_S
             await asyncio.sleep(1)
-        return not self._clients and fence.is_idle
+        return not self._client_tasks and fence.is_idle
 
-    async def _is_alone(self, fence: "ProxyFence", listener: socket.socket) -> bool:
+    async def _is_still_idle(self, fence: "ProxyFence", listener: socket.socket) -> bool:
         """Recheck idleness, counting connections not yet accepted. The caller must hold the start lock."""
-        is_awaited = bool(select.select([listener], [], [], 0)[0])
+        has_pending_connection = bool(select.select([listener], [], [], 0)[0])
         # Let the accept loop register a connection it has just accepted.
         await asyncio.sleep(0)
-        return not is_awaited and not self._clients and fence.is_idle
+        return not has_pending_connection and not self._client_tasks and fence.is_idle
 
     async def _accept_clients(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            link, _ = await loop.sock_accept(listener)
-            self._clients.spawn(self._serve(link))
+            client_socket, _ = await loop.sock_accept(listener)
+            self._client_tasks.spawn(self._serve_client(client_socket))
 
-    async def _serve(self, link: socket.socket) -> None:
+    async def _serve_client(self, client_socket: socket.socket) -> None:
         """Read the client's handshake, run its session, and send it an exit status."""
         try:
-            errors, *inherited = await asyncio.get_running_loop().run_in_executor(None, _receive_files, link)
+            stderr_fd, *inherited_fds = await asyncio.get_running_loop().run_in_executor(
+                None, _receive_fds, client_socket
+            )
         except ConnectionError:
             # The connection was only a liveness probe.
-            link.close()
+            client_socket.close()
             return
-        reader, writer = await asyncio.open_unix_connection(sock=link, limit=MESSAGE_MAX_BYTES)
+        reader, writer = await asyncio.open_unix_connection(sock=client_socket, limit=MESSAGE_MAX_BYTES)
         # The exit code for the pipe process, optionally followed by a reason.
-        ending = b"1"
-        says_why = False
+        exit_status = b"1"
+        wants_exit_reason = False
         try:
-            first_line = json.loads(await reader.readline())
-            says_why = bool(first_line.get("says_why"))
-            errors_file = os.fdopen(os.dup(errors), "wb", buffering=0)
-            greeting = Greeting(first_line["environment"], first_line["directory"], errors_file, self._files.servers)
-            files = tuple(zip(first_line.get("files", []), inherited, strict=True))
+            payload = json.loads(await reader.readline())
+            wants_exit_reason = bool(payload.get("says_why"))
+            stderr_file = os.fdopen(os.dup(stderr_fd), "wb", buffering=0)
+            handshake = Handshake(payload["environment"], payload["directory"], stderr_file, self._files.server_pids)
+            fd_pairs = tuple(zip(payload.get("files", []), inherited_fds, strict=True))
             # Only the HTTP listener (`--listen`) requests an exit reason.
-            greeting = greeting._replace(over_http=says_why, files=files)
-            greeting = with_user(read_config(self._path).server, greeting, first_line.get("passed"))
+            handshake = handshake._replace(over_http=wants_exit_reason, inherited_fds=fd_pairs)
+            handshake = with_user(read_config(self._config_path).server, handshake, payload.get("passed"))
             await self._run_session(
-                greeting, reader, writer, partial(_warn, errors), observe=bool(first_line.get("observe"))
+                handshake, reader, writer, partial(_warn, stderr_fd), observe=bool(payload.get("observe"))
             )
-            ending = b"0"
+            exit_status = b"0"
         except (EpochfenceError, ConnectionError, ValueError) as error:
             log.warning("a client was not served", why=str(error))
-            ending += str(error).encode() if says_why else b""
+            exit_status += str(error).encode() if wants_exit_reason else b""
             with suppress(OSError):
-                os.write(errors, f"epochfence: {error}\n".encode())
+                os.write(stderr_fd, f"epochfence: {error}\n".encode())
         finally:
             with suppress(ConnectionError, TimeoutError):
-                writer.write(END + ending)
+                writer.write(END_MARKER + exit_status)
                 writer.write_eof()
-                async with timeout(_LAST_WORDS_S):
+                async with timeout(_DRAIN_TIMEOUT_S):
                     # Closing with unread input resets the connection, which could discard the exit status.
                     while await reader.read(_CHUNK_BYTES):
                         pass
             writer.close()
-            for descriptor in (errors, *inherited):
+            for descriptor in (stderr_fd, *inherited_fds):
                 os.close(descriptor)
 
     async def _run_session(
         self,
-        greeting: Greeting,
+        handshake: Handshake,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         warn: Callable[[str], None],
@@ -170,87 +174,87 @@ class Daemon:
         `warn` writes to the client's stderr. With `observe`, nothing is fenced and tool responses are recorded for
         drafting a config.
         """
-        config = read_config(self._path)  # the file may have changed
-        warnings = ConfigWarnings(self._path, config, self._files, warn)
-        warnings.at_the_start()
-        account = await asyncio.get_running_loop().run_in_executor(None, account_of, config.server, greeting)
-        server = server_of(config.server, greeting)
-        await self._old_servers.wait_for_closing(account)
+        config = read_config(self._config_path)  # the file may have changed
+        warnings = ConfigWarnings(self._config_path, config, self._files, warn)
+        warnings.report_static_mistakes()
+        account = await asyncio.get_running_loop().run_in_executor(None, identify_account, config.server, handshake)
+        server = create_server(config.server, handshake)
+        await self._lingering_servers.wait_for_closing(account)
         await server.start()
         self._config = config
         fence = await self._fence
-        fence.take(config)
-        explained: set[str] = set()
+        fence.apply_config(config)
+        sent_notices: set[str] = set()
 
-        async def to_client(line: bytes) -> None:
+        async def write_to_client(line: bytes) -> None:
             with suppress(ConnectionError):
-                writer.write(self._old_servers.annotate(session, line, explained))
+                writer.write(self._lingering_servers.annotate(session, line, sent_notices))
                 await writer.drain()
 
-        session = Session(server, PassThrough() if observe else fence, to_client)
+        session = Session(server, PassThrough() if observe else fence, write_to_client)
         if observe:
-            session.on_unfenced_answer = partial(note_answer, self._files.observed)
+            session.on_unfenced_response = partial(record_observation, self._files.observed_calls)
         session.account = account
-        session.is_over_http = greeting.over_http
-        session.on_tools = warnings.compare_with
-        session.warn = warnings.of_a_call
-        session.tasks = self._fenced_tasks.setdefault(account.environment, {})
-        self._undo_sessions.meet(config.server, account.environment, greeting, session)
-        for note in self._old_servers.explain(session):
-            warn(f"{note}\n")
+        session.is_over_http = handshake.over_http
+        session.on_tools = warnings.report_server_mismatches
+        session.warn = warnings.report_possible_duplicate
+        session.tasks = self._fenced_tasks_by_account.setdefault(account.environment, {})
+        self._undo_sessions.register_client(config.server, account.environment, handshake, session)
+        for notice in self._lingering_servers.build_notices(session):
+            warn(f"{notice}\n")
         if isinstance(server, ServerProcess):
-            self._old_servers.pids[session] = server.pid
-        relaying = asyncio.create_task(session.relay())
-        reading = asyncio.create_task(_read(reader, session, config.server.linger_s))
-        await asyncio.wait([relaying, reading], return_when=asyncio.FIRST_COMPLETED)
-        if not reading.done():
+            self._lingering_servers.pids[session] = server.pid
+        server_relay = asyncio.create_task(session.relay())
+        client_relay = asyncio.create_task(_relay_client_input(reader, session, config.server.linger_s))
+        await asyncio.wait([server_relay, client_relay], return_when=asyncio.FIRST_COMPLETED)
+        if not client_relay.done():
             # The server exited first. Deliver the outstanding responses before disconnecting the client.
-            while session.running:
-                await asyncio.wait(session.running)
-            await self._old_servers.explain_failed_start(session)
-            reading.cancel()
+            while session.running_handlers:
+                await asyncio.wait(session.running_handlers)
+            await self._lingering_servers.report_failed_start(session)
+            client_relay.cancel()
         else:
             # The client disconnected first. Let its calls return, because their undos may need the results.
-            session.forget_client()
+            session.detach_client()
             session.cancel_all()
-            await fence.until_ended(session, config.server.linger_s)
-        await self._old_servers.close(session)
-        await asyncio.wait([relaying], timeout=_LAST_WORDS_S)
-        relaying.cancel()
-        warnings.forget_client()
+            await fence.drain_session(session, config.server.linger_s)
+        await self._lingering_servers.close(session)
+        await asyncio.wait([server_relay], timeout=_DRAIN_TIMEOUT_S)
+        server_relay.cancel()
+        warnings.detach_client()
 
 
-def _warn(errors: int, line: str) -> None:
+def _warn(stderr_fd: int, line: str) -> None:
     """Write to a client's stderr without blocking. Drop the line if the pipe is full."""
     with suppress(OSError):
         poll = select.poll()
-        poll.register(errors, select.POLLOUT)
+        poll.register(stderr_fd, select.POLLOUT)
         if poll.poll(0):
-            os.write(errors, line.encode(errors="replace")[: select.PIPE_BUF])
+            os.write(stderr_fd, line.encode(errors="replace")[: select.PIPE_BUF])
 
 
-async def _read(reader: asyncio.StreamReader, session: Session, linger_s: float) -> None:
+async def _relay_client_input(reader: asyncio.StreamReader, session: Session, linger_s: float) -> None:
     """Feed the client's lines to the session until the client disconnects."""
-    finishing: asyncio.Task[None] | None = None
+    drain_task: asyncio.Task[None] | None = None
     with suppress(ConnectionError):
-        async for line in lines_of(reader):
-            if isinstance(line, LongLine):
-                await session.refuse(line)
-            elif line == END + b"\n":
-                finishing = asyncio.create_task(session.finish(linger_s))
+        async for line in read_lines(reader):
+            if isinstance(line, OversizedLine):
+                await session.handle_oversized_line(line)
+            elif line == END_MARKER + b"\n":
+                drain_task = asyncio.create_task(session.handle_client_eof(linger_s))
             else:
-                await session.from_client(line)
-    if finishing is not None:
-        finishing.cancel()
+                await session.handle_client_line(line)
+    if drain_task is not None:
+        drain_task.cancel()
 
 
-def _receive_files(link: socket.socket) -> list[int]:
+def _receive_fds(client_socket: socket.socket) -> list[int]:
     """Receive the client's stderr descriptor, followed by any others its server should inherit.
 
     They arrive with the first byte. Raises ConnectionError if there are none, as with a liveness probe.
     """
-    link.setblocking(True)
-    _, descriptors, _, _ = socket.recv_fds(link, 1, 1 + MOST_FILES)
+    client_socket.setblocking(True)
+    _, descriptors, _, _ = socket.recv_fds(client_socket, 1, 1 + MOST_FILES)
     if not descriptors:
         raise ConnectionError
     return descriptors
@@ -262,31 +266,31 @@ def main() -> None:
         # Detach from the client's process tree.
         os._exit(0)
     os.setsid()
-    path = Path(sys.argv[1])
-    report_to = int(sys.argv[2])
+    config_path = Path(sys.argv[1])
+    status_fd = int(sys.argv[2])
     configure_logs()
     # Resolve the event log's settings relative to the config, regardless of the client's working directory.
-    os.chdir(path.parent)
+    os.chdir(config_path.parent)
     try:
-        config = read_config(path)
-        files = DaemonFiles(Path(sys.argv[3])) if sys.argv[3:] else place_of(path)
-        listener = files.open_socket(path)
-        report = "ready"
+        config = read_config(config_path)
+        files = DaemonFiles(Path(sys.argv[3])) if sys.argv[3:] else get_daemon_files(config_path)
+        listener = files.open_socket(config_path)
+        status = "ready"
     except (EpochfenceError, OSError) as error:
-        report = str(error)
+        status = str(error)
     try:
-        os.write(report_to, report.encode())
+        os.write(status_fd, status.encode())
     except BrokenPipeError:
         # The client was killed and may already be starting another daemon.
         return
-    os.close(report_to)
-    if report == "ready":
-        asyncio.run(_run(path, config, files, listener))
+    os.close(status_fd)
+    if status == "ready":
+        asyncio.run(_run(config_path, config, files, listener))
 
 
-async def _run(path: Path, config: Config, files: DaemonFiles, listener: socket.socket) -> None:
+async def _run(config_path: Path, config: Config, files: DaemonFiles, listener: socket.socket) -> None:
     """Create and run the daemon, whose constructor needs a running event loop."""
-    await Daemon(path, config, files).run(listener)
+    await Daemon(config_path, config, files).run(listener)
 
 
 if __name__ == "__main__":

@@ -8,11 +8,11 @@ leave the call's effect unknown. The new client then gets a notice explaining wh
 import asyncio
 
 from epochfence.mcp_proxy.fence import result_notes
-from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, message_in, object_in, protocol_error, to_line
+from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error, get_object, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Account, Session
 
 
-class OldServers:
+class LingeringServers:
     """The server processes of one daemon, by client session."""
 
     def __init__(self) -> None:
@@ -21,45 +21,49 @@ class OldServers:
 
     async def close(self, session: Session) -> None:
         """Shut down the session's server."""
-        closing = asyncio.create_task(session.close())
+        close_task = asyncio.create_task(session.close())
         if self.pids.pop(session, None) is not None:
-            self._closing[session] = closing
-            closing.add_done_callback(lambda _: self._closing.pop(session))
-        await closing
+            self._closing[session] = close_task
+            close_task.add_done_callback(lambda _: self._closing.pop(session))
+        await close_task
 
     async def wait_for_closing(self, account: Account) -> None:
         """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
-        if tasks := [task for old, task in self._closing.items() if old.account.lasting == account.lasting]:
+        if tasks := [
+            task for previous, task in self._closing.items() if previous.account.stable_name == account.stable_name
+        ]:
             await asyncio.wait(tasks)
 
-    def explain(self, session: Session) -> list[str]:
+    def build_notices(self, session: Session) -> list[str]:
         """Return a notice for each server still running a call for a previous client of the same account."""
         return [
             f"[epochfence] An earlier instance of this server (process {pid}) still runs, because its call of "
-            f"{', '.join(old.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
+            f"{', '.join(previous.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
             f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
-            for old, pid in self.pids.items()
-            if old.is_disconnected
-            and old.last_call_s < session.began_s
-            and old.account.lasting == session.account.lasting
-            and old.running_tools
+            for previous, pid in self.pids.items()
+            if previous.is_disconnected
+            and previous.last_call_s < session.started_at_s
+            and previous.account.stable_name == session.account.stable_name
+            and previous.running_tools
         ]
 
-    def annotate(self, session: Session, line: bytes, explained: set[str]) -> bytes:
+    def annotate(self, session: Session, line: bytes, sent_notices: set[str]) -> bytes:
         """Append the notices to every error response, and once to a successful tool result. Updates `sent_notices`."""
-        notes = self.explain(session)
-        answer = message_in(line) if notes else None
-        if answer is None:
+        notices = self.build_notices(session)
+        response = parse_message(line) if notices else None
+        if response is None:
             return line
-        if error := object_in(answer, "error"):
-            return to_line(answer | {"error": error | {"message": " ".join([str(error.get("message")), *notes])}})
-        result = object_in(answer, "result")
-        if not isinstance(result.get("content"), list) or (explained >= {*notes} and not result.get("isError")):
+        if error := get_object(response, "error"):
+            return to_line(response | {"error": error | {"message": " ".join([str(error.get("message")), *notices])}})
+        result = get_object(response, "result")
+        if not isinstance(result.get("content"), list) or (sent_notices >= {*notices} and not result.get("isError")):
             return line
-        explained.update(notes)
-        return to_line(result_notes.with_notes(answer, notes))
+        sent_notices.update(notices)
+        return to_line(result_notes.append_notices(response, notices))
 
-    async def explain_failed_start(self, session: Session) -> None:
+    async def report_failed_start(self, session: Session) -> None:
         """If the server exited before its first response, send the client an error for `annotate` to add notices to."""
-        if session.first_request is not None and self.explain(session):
-            await session.say(to_line(protocol_error(session.first_request, TRANSPORT_ERROR, "The server has ended.")))
+        if session.handshake_request_id is not None and self.build_notices(session):
+            await session.send_to_client(
+                to_line(build_rpc_error(session.handshake_request_id, TRANSPORT_ERROR, "The server has ended."))
+            )

@@ -13,25 +13,25 @@ from epochfence.system.cpu_limit import cpu_limit
 
 log = Log()
 
-_LIMIT_S = 0.2
-_HARD_TEXTS = (
+_MATCH_CPU_LIMIT_S = 0.2
+_BACKTRACKING_SAMPLES = (
     "The request could not be completed, because it failed again and again." * 2,
     "a" * 60 + "!",
     "1" * 60 + "!",
 )
 
 
-def find(pattern: str, text: str, *, whole: bool = False) -> re.Match[str] | None:
+def find_match(pattern: str, text: str, *, fullmatch: bool = False) -> re.Match[str] | None:
     """Like `re.search` or `re.fullmatch`, but raise TooSlowError at the CPU limit."""
     compiled = re.compile(pattern)
-    with cpu_limit(_LIMIT_S):
-        return compiled.fullmatch(text) if whole else compiled.search(text)
+    with cpu_limit(_MATCH_CPU_LIMIT_S):
+        return compiled.fullmatch(text) if fullmatch else compiled.search(text)
 
 
-def matches(pattern: str | None, text: str, *, whole: bool = False, if_slow: bool = False) -> bool:
+def matches(pattern: str | None, text: str, *, fullmatch: bool = False, if_slow: bool = False) -> bool:
     """Return whether the pattern is set and matches, or `if_slow` if matching hits the CPU limit."""
     try:
-        return pattern is not None and find(pattern, text, whole=whole) is not None
+        return pattern is not None and find_match(pattern, text, fullmatch=fullmatch) is not None
     except TooSlowError:
         log.warning("a pattern of the config is too slow, and was stopped", pattern=pattern)
         return if_slow
@@ -41,8 +41,8 @@ def matches(pattern: str | None, text: str, *, whole: bool = False, if_slow: boo
 def is_slow(pattern: str) -> bool:
     """Return whether the pattern hits the CPU limit on sample texts that tend to trigger backtracking."""
     try:
-        for text in _HARD_TEXTS:
-            find(pattern, text)
+        for text in _BACKTRACKING_SAMPLES:
+            find_match(pattern, text)
     except TooSlowError:
         return True
     return False

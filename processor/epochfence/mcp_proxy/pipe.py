@@ -21,47 +21,48 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import client_environment
-from epochfence.mcp_proxy.state_directory import DaemonFiles, RunningDaemon, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, DaemonInfo, get_daemon_files
 from epochfence.system.detached import start_module
 from epochfence.system.inheritance import inherited_environment, inherited_files
 from epochfence.system.locks import wait_for_lock
 
-END = b"\0"
+END_MARKER = b"\0"
 _CHUNK_BYTES = 1 << 16
 
 
-def attach(config: Path, *, observe: bool = False) -> int:
+def run_pipe(config_path: Path, *, observe: bool = False) -> int:
     """Relay between stdio and the daemon until either side closes, and return the exit code.
 
     With `observe`, calls are not fenced, only recorded for drafting a config.
     """
-    files = place_of(config).make()
-    link = link_to_daemon(config, files, observe=observe)
-    threading.Thread(target=_send_input, args=[link], daemon=True).start()
-    threading.Thread(target=_leave_with_the_reader, daemon=True).start()
+    files = get_daemon_files(config_path).create()
+    daemon_socket = connect_to_daemon(config_path, files, observe=observe)
+    threading.Thread(target=_forward_stdin, args=[daemon_socket], daemon=True).start()
+    threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
     # END_MARKER and the exit code, which may arrive in separate chunks.
-    ending = b""
+    trailer = b""
     with suppress(ConnectionError):
-        while chunk := link.recv(_CHUNK_BYTES):
-            chunk, end_mark, after_mark = chunk.partition(END)
-            _write(chunk)
-            if end_mark or ending:
-                ending += end_mark + after_mark
-    if len(ending) > 1:
-        return int(ending[1:])
+        while chunk := daemon_socket.recv(_CHUNK_BYTES):
+            chunk, marker, after_marker = chunk.partition(END_MARKER)
+            _write_stdout(chunk)
+            if marker or trailer:
+                trailer += marker + after_marker
+    if len(trailer) > 1:
+        return int(trailer[1:])
     print(
-        f"epochfence: the process that holds the fence has ended: see {files.shared}*/{files.log.name}", file=sys.stderr
+        f"epochfence: the process that holds the fence has ended: see {files.shared_directory}*/{files.log.name}",
+        file=sys.stderr,
     )
     return 1
 
 
-def link_to_daemon(
-    config: Path,
+def connect_to_daemon(
+    config_path: Path,
     files: DaemonFiles,
     *,
     observe: bool = False,
-    says_why: bool = False,
-    passed: Mapping[str, object] | None = None,
+    wants_exit_reason: bool = False,
+    forwarded_user: Mapping[str, object] | None = None,
 ) -> socket.socket:
     """Connect to the daemon, send the handshake, and return a socket ready for MCP messages.
 
@@ -71,24 +72,24 @@ def link_to_daemon(
         directory = str(Path.cwd())
     except FileNotFoundError:
         raise UsageError("the working directory was deleted: start the client in another one") from None
-    link = _daemon(config, files)
+    daemon_socket = _connect_or_start_daemon(config_path, files)
     # Pass stderr (fd 2) so that the client sees the server's error output, as it would without the proxy.
-    inherited = inherited_files()
-    socket.send_fds(link, [b"\n"], [2, *inherited])
+    inherited_fds = inherited_files()
+    socket.send_fds(daemon_socket, [b"\n"], [2, *inherited_fds])
     # Clients pass secrets to their servers in the environment.
-    greeting = {
+    handshake = {
         "environment": inherited_environment(without=client_environment.SERVER_VARIABLE),
-        "files": inherited,
+        "files": inherited_fds,
         "directory": directory,
         "observe": observe,
-        "says_why": says_why,
-        "passed": passed,
+        "says_why": wants_exit_reason,
+        "passed": forwarded_user,
     }
-    link.sendall(json.dumps(greeting).encode() + b"\n")
-    return link
+    daemon_socket.sendall(json.dumps(handshake).encode() + b"\n")
+    return daemon_socket
 
 
-def _write(chunk: bytes) -> None:
+def _write_stdout(chunk: bytes) -> None:
     while chunk:
         try:
             chunk = chunk[os.write(1, chunk) :]
@@ -97,14 +98,14 @@ def _write(chunk: bytes) -> None:
             os._exit(0)
 
 
-def _send_input(link: socket.socket) -> None:
+def _forward_stdin(daemon_socket: socket.socket) -> None:
     with suppress(OSError):
         while chunk := os.read(0, _CHUNK_BYTES):
-            link.sendall(chunk)
-        link.sendall(END + b"\n")
+            daemon_socket.sendall(chunk)
+        daemon_socket.sendall(END_MARKER + b"\n")
 
 
-def _leave_with_the_reader() -> None:
+def _exit_when_stdout_closes() -> None:
     """Exit as soon as the client closes our stdout, so the daemon learns that nobody is waiting for its calls."""
     poll = select.poll()
     # An empty event mask still reports errors and hangups.
@@ -113,36 +114,41 @@ def _leave_with_the_reader() -> None:
         os._exit(0)
 
 
-def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
+def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.socket:
     """Connect under the start lock, so that only one of several concurrent clients starts the daemon."""
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
-        environment = client_environment.daemon_environment(config)
-        files = files.claim(client_environment.context_of(environment))
-        running = files.running()
-        if running is None or not running.is_alive:
-            running = _start(config, files, environment)
-        link = socket.socket(socket.AF_UNIX)
-        if link.connect_ex(running.socket):
-            link.close()
+        environment = client_environment.build_daemon_environment(config_path)
+        files = files.claim(client_environment.compute_context_digests(environment))
+        daemon_info = files.read_info()
+        if daemon_info is None or not daemon_info.is_alive:
+            daemon_info = _start_daemon(config_path, files, environment)
+        daemon_socket = socket.socket(socket.AF_UNIX)
+        if daemon_socket.connect_ex(daemon_info.socket):
+            daemon_socket.close()
             raise EpochfenceError(f"the daemon does not answer: see {files.log}")
-    return link
+    return daemon_socket
 
 
-def _start(config: Path, files: DaemonFiles, environment: dict[str, str]) -> RunningDaemon:
+def _start_daemon(config_path: Path, files: DaemonFiles, environment: dict[str, str]) -> DaemonInfo:
     """Start the daemon and wait until it is listening. Raises EpochfenceError if startup fails."""
     read_end, write_end = os.pipe()
-    arguments = [str(config.resolve()), str(write_end), str(files.folder.absolute())]
-    with files.log.open("ab") as log:
-        parent = start_module(
-            "epochfence.mcp_proxy.daemon", arguments, inherited=[write_end], stdout=log, stderr=log, env=environment
+    arguments = [str(config_path.resolve()), str(write_end), str(files.directory.absolute())]
+    with files.log.open("ab") as log_file:
+        launcher = start_module(
+            "epochfence.mcp_proxy.daemon",
+            arguments,
+            inherited=[write_end],
+            stdout=log_file,
+            stderr=log_file,
+            env=environment,
         )
     # The launcher exits right after forking the daemon.
-    parent.wait()
+    launcher.wait()
     os.close(write_end)
-    with os.fdopen(read_end, "rb") as answer:
-        report = answer.read()
-    running = files.running()
-    if report != b"ready" or running is None:
-        raise EpochfenceError(report.decode("utf-8", "replace") or f"the fence could not be started: see {files.log}")
-    return running
+    with os.fdopen(read_end, "rb") as status_pipe:
+        status = status_pipe.read()
+    daemon_info = files.read_info()
+    if status != b"ready" or daemon_info is None:
+        raise EpochfenceError(status.decode("utf-8", "replace") or f"the fence could not be started: see {files.log}")
+    return daemon_info

@@ -21,11 +21,11 @@ from epochfence.system.files import replace_file
 from epochfence.text.input import at_home
 
 _SOCKET_PATH_MAX_BYTES = 100
-_TEMPORARY = "epochfence-"
+_TEMP_DIR_PREFIX = "epochfence-"
 """Unix socket paths have a length limit. A socket that would exceed it goes in a temporary directory instead."""
 
 
-class RunningDaemon(NamedTuple):
+class DaemonInfo(NamedTuple):
     """The contents of `keeper.json`, which a daemon writes once it is listening."""
 
     config: str
@@ -34,49 +34,53 @@ class RunningDaemon(NamedTuple):
 
     @property
     def is_alive(self) -> bool:
-        with socket.socket(socket.AF_UNIX) as link:
-            return link.connect_ex(self.socket) == 0
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(self.socket) == 0
 
 
 class DaemonFiles:
     """The paths in one daemon's state directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.shared = folder.with_suffix("")
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.shared_directory = directory.with_suffix("")
         """The directory of the config's first daemon, which also holds the files shared with its siblings."""
-        self.start_lock = self.shared / "start.lock"
+        self.start_lock = self.shared_directory / "start.lock"
         """Held by a client while it finds or starts a daemon, and by a daemon while it shuts down."""
-        self.log = folder / "keeper.log"
-        self.bodies = folder / "bodies"
+        self.log = directory / "keeper.log"
+        self.bodies = directory / "bodies"
         """Arguments and results too large for the event log."""
-        self.servers = folder / "servers"
-        self.observed = self.shared / "observed.json"
-        self.proven = self.shared / "proven.json"
-        self.warned = self.shared / "warned"
-        self.other_tools = folder / "other_tools.json"
+        self.server_pids = directory / "servers"
+        self.observed_calls = self.shared_directory / "observed.json"
+        self.verified_undos = self.shared_directory / "proven.json"
+        self.warning_markers = self.shared_directory / "warned"
+        self.other_tools = directory / "other_tools.json"
         """Names of unconfigured tools that were fenced through `other_tools = "finish"`."""
-        self.owed = folder / "owed.json"
-        self._state = folder / "keeper.json"
-        self._context = folder / "context"
-        self._name = folder / "name"
+        self.pending_calls = directory / "owed.json"
+        self._info_file = directory / "keeper.json"
+        self._context_file = directory / "context"
+        self._name_file = directory / "name"
 
-    def make(self) -> "DaemonFiles":
+    def create(self) -> "DaemonFiles":
         """Create the directory with owner-only access, since it may hold tool results. Raises UsageError."""
         try:
-            self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.start_lock.touch()
         except OSError as error:
-            why = f"{error.filename}: {error.strerror}"
+            reason = f"{error.filename}: {error.strerror}"
             raise UsageError(
-                f"the fence must store its open calls, and cannot write {why}: see XDG_STATE_HOME"
+                f"the fence must store its open calls, and cannot write {reason}: see XDG_STATE_HOME"
             ) from None
         return self
 
-    def with_siblings(self) -> "list[DaemonFiles]":
+    def list_with_siblings(self) -> "list[DaemonFiles]":
         """Return the directories of all daemons for this config, including this one."""
         return [
-            DaemonFiles(folder) for folder in [self.shared, *sorted(self.shared.parent.glob(f"{self.shared.name}.*"))]
+            DaemonFiles(directory)
+            for directory in [
+                self.shared_directory,
+                *sorted(self.shared_directory.parent.glob(f"{self.shared_directory.name}.*")),
+            ]
         ]
 
     def claim(self, context: list[str]) -> "DaemonFiles":
@@ -85,44 +89,46 @@ class DaemonFiles:
         `context` is `[event log digest, full digest]`. Without an exact match, prefer the directory of an exited daemon
         that used the same event log, so that any calls it left open are recovered.
         """
-        siblings = self.with_siblings()
+        siblings = self.list_with_siblings()
         for files in siblings:
             if files._read_context() == context:
                 return files
-        free = (files for files in siblings if files._read_context()[:1] in ([], context[:1]) and not files.is_in_use)
-        files = next(free, DaemonFiles(self.shared.with_suffix(f".{secrets.token_hex(3)}"))).make()
-        replace_file(files._context, " ".join(context))
+        reusable = (
+            files for files in siblings if files._read_context()[:1] in ([], context[:1]) and not files.is_in_use
+        )
+        files = next(reusable, DaemonFiles(self.shared_directory.with_suffix(f".{secrets.token_hex(3)}"))).create()
+        replace_file(files._context_file, " ".join(context))
         return files
 
     def _read_context(self) -> list[str]:
-        return self._context.read_text("utf-8").split() if self._context.exists() else []
+        return self._context_file.read_text("utf-8").split() if self._context_file.exists() else []
 
     @property
     def is_in_use(self) -> bool:
-        running = self.running()
-        return running is not None and running.is_alive
+        info = self.read_info()
+        return info is not None and info.is_alive
 
-    def running(self) -> RunningDaemon | None:
+    def read_info(self) -> DaemonInfo | None:
         """Return the details of the most recently started daemon, which may have exited."""
         try:
-            return RunningDaemon(**json.loads(self._state.read_text("utf-8")))
+            return DaemonInfo(**json.loads(self._info_file.read_text("utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
-    def open_socket(self, config: Path) -> socket.socket:
+    def open_socket(self, config_path: Path) -> socket.socket:
         """Remove any stale socket, start listening, and publish the address for clients."""
-        if (earlier := self.running()) is not None and not earlier.is_alive:
-            self.remove_socket(Path(earlier.socket))
-        address = self.folder / "door"
+        if (previous := self.read_info()) is not None and not previous.is_alive:
+            self.remove_socket(Path(previous.socket))
+        address = self.directory / "door"
         if len(os.fsencode(address)) >= _SOCKET_PATH_MAX_BYTES:
-            address = Path(tempfile.mkdtemp(prefix=_TEMPORARY)) / "door"
+            address = Path(tempfile.mkdtemp(prefix=_TEMP_DIR_PREFIX)) / "door"
         address.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX)
         # The directory's owner-only permissions restrict who can connect.
         listener.bind(str(address))
         listener.listen(128)
         listener.setblocking(False)
-        self.write_running(RunningDaemon(str(config), os.getpid(), str(address)))
+        self.write_info(DaemonInfo(str(config_path), os.getpid(), str(address)))
         return listener
 
     def remove_socket(self, address: Path) -> None:
@@ -130,45 +136,45 @@ class DaemonFiles:
         with suppress(OSError):
             if address.is_socket():
                 address.unlink()
-            if address.parent.name.startswith(_TEMPORARY):
+            if address.parent.name.startswith(_TEMP_DIR_PREFIX):
                 address.parent.rmdir()
 
-    def write_running(self, running: RunningDaemon) -> None:
-        replace_file(self._state, json.dumps(running._asdict()))
+    def write_info(self, info: DaemonInfo) -> None:
+        replace_file(self._info_file, json.dumps(info._asdict()))
 
-    def daemon_name(self) -> str:
+    def get_or_create_name(self) -> str:
         """Return the daemon's name in the event log, `<hostname>-<random>`, which is stable across restarts."""
         try:
-            return self._name.read_text("utf-8")
+            return self._name_file.read_text("utf-8")
         except FileNotFoundError:
             name = f"{socket.gethostname()[:40]}-{secrets.token_hex(3)}"
-            self._name.write_text(name, "utf-8")
+            self._name_file.write_text(name, "utf-8")
             return name
 
 
-def place_of(config: Path) -> DaemonFiles:
+def get_daemon_files(config_path: Path) -> DaemonFiles:
     """Return the state directory for a config. Different paths to the same file map to the same directory."""
-    return DaemonFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
+    return DaemonFiles(_get_state_root() / hashlib.sha256(os.fsencode(config_path.resolve())).hexdigest()[:16])
 
 
-def all_places() -> Iterator[DaemonFiles]:
+def iter_daemon_files() -> Iterator[DaemonFiles]:
     """Yield the primary state directory of each config this user has run on this machine."""
-    root = _root()
-    for folder in sorted(root.iterdir()) if root.is_dir() else []:
-        if folder.is_dir() and not folder.suffix:
-            yield DaemonFiles(folder)
+    root = _get_state_root()
+    for directory in sorted(root.iterdir()) if root.is_dir() else []:
+        if directory.is_dir() and not directory.suffix:
+            yield DaemonFiles(directory)
 
 
-def logins_folder() -> Path:
+def get_logins_directory() -> Path:
     """Return the directory where `epochfence mcp login` stores tokens."""
-    return _root().with_name("mcp-logins")
+    return _get_state_root().with_name("mcp-logins")
 
 
-def written_configs_folder() -> Path:
+def get_generated_configs_directory() -> Path:
     """Return the directory for configs generated by `epochfence mcp -- COMMAND`."""
-    return _root().with_name("mcp-configs")
+    return _get_state_root().with_name("mcp-configs")
 
 
-def _root() -> Path:
+def _get_state_root() -> Path:
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return at_home(Path(state_home)) / "epochfence" / "mcp"

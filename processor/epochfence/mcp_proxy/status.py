@@ -14,27 +14,27 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.fence.owed_calls import owed_in
-from epochfence.mcp_proxy.state_directory import DaemonFiles, all_places, place_of
+from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files, iter_daemon_files
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.system.asyncio_compat import timeout
 
-_LOG_S = 15.0
-RUNS = "is running"
-UNDONE = "is being undone"
-LOOK = "a person must look"
-_WITHOUT_A_DAEMON = {RUNS: "was cut off", UNDONE: "is not undone yet"}
-_START_A_CLIENT = "its undo waits for the next daemon: start the client that made the call"
-_STATES = {
-    Status.INFLIGHT: RUNS,
-    Status.COMPENSATING: UNDONE,
-    Status.COMMITTED: UNDONE,
-    Status.ESCALATED: LOOK,
+_LOG_TIMEOUT_S = 15.0
+STATE_RUNNING = "is running"
+STATE_UNDOING = "is being undone"
+STATE_ESCALATED = "a person must look"
+_STATE_AFTER_DAEMON_EXIT = {STATE_RUNNING: "was cut off", STATE_UNDOING: "is not undone yet"}
+_RESTART_HINT = "its undo waits for the next daemon: start the client that made the call"
+_STATE_BY_STATUS = {
+    Status.INFLIGHT: STATE_RUNNING,
+    Status.COMPENSATING: STATE_UNDOING,
+    Status.COMMITTED: STATE_UNDOING,
+    Status.ESCALATED: STATE_ESCALATED,
 }
 
 
-class OpenCall(NamedTuple):
+class OpenCallStatus(NamedTuple):
     """An open call. `since_ms` is when it was opened (Unix time), and `by` is the daemon that ran it."""
 
     call_id: str
@@ -52,80 +52,80 @@ class ConfigStatus(NamedTuple):
     config: str
     keeper_runs: bool
     """Whether a daemon is running."""
-    calls: list[OpenCall]
+    calls: list[OpenCallStatus]
     why: str | None
     """The error message, if the config or the event log could not be read."""
 
 
-async def statuses(config: Path | None) -> list[ConfigStatus]:
+async def fetch_statuses(config_path: Path | None) -> list[ConfigStatus]:
     """Fetch the status of one config or, given None, of every config used on this machine."""
-    return [await _status_of(path, files) for path, files in _configs(config)]
+    return [await _fetch_status(path, files) for path, files in _iter_configs(config_path)]
 
 
-def _configs(config: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
+def _iter_configs(config_path: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
     """Yield the path and state directory of the given config, or of each previously used one that still exists."""
-    if config is not None:
+    if config_path is not None:
         # Raises UsageError if the file is invalid.
-        read_config(config)
-        yield config.resolve(), place_of(config)
+        read_config(config_path)
+        yield config_path.resolve(), get_daemon_files(config_path)
         return
-    for files in all_places():
-        running = files.running()
-        if running is not None and Path(running.config).exists():
-            yield Path(running.config), files
+    for files in iter_daemon_files():
+        daemon_info = files.read_info()
+        if daemon_info is not None and Path(daemon_info.config).exists():
+            yield Path(daemon_info.config), files
 
 
-async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
+async def _fetch_status(path: Path, files: DaemonFiles) -> ConfigStatus:
     """Fetch a config's status from the event log. If that is unavailable, fall back to the daemons' local files."""
-    daemons = [sibling for sibling in files.with_siblings() if sibling.running() is not None]
-    keeper_runs = any(daemon.is_in_use for daemon in daemons)
-    owed = [(call, daemon) for daemon in daemons for call in owed_in(daemon)]
+    daemons = [sibling for sibling in files.list_with_siblings() if sibling.read_info() is not None]
+    is_daemon_running = any(daemon.is_in_use for daemon in daemons)
+    pending = [(call, daemon) for daemon in daemons for call in read_outstanding_calls(daemon)]
     try:
         server_name = read_config(path).server.name
         # Resolve settings relative to the config, as the daemon does.
         with contextlib.chdir(path.parent):
-            async with timeout(_LOG_S):
-                calls = await _in_log(server_name, {call.call_id: call.waits for call, _ in owed})
+            async with timeout(_LOG_TIMEOUT_S):
+                calls = await _fetch_open_calls(server_name, {call.call_id: call.waits for call, _ in pending})
     except UsageError as error:
-        return ConfigStatus(str(path), keeper_runs, [], str(error))
+        return ConfigStatus(str(path), is_daemon_running, [], str(error))
     except (TimeoutError, ClusterError) as error:
         calls = [
-            OpenCall(call.call_id, call.tool, call.since_ms, daemon.daemon_name(), "is not known")
-            for call, daemon in owed
+            OpenCallStatus(call.call_id, call.tool, call.since_ms, daemon.get_or_create_name(), "is not known")
+            for call, daemon in pending
         ]
-        return ConfigStatus(str(path), keeper_runs, calls, str(error) or "the log does not answer")
-    ended = {daemon.daemon_name() for daemon in daemons if not daemon.is_in_use}
-    if daemons and not keeper_runs:
-        ended.add(NO_RUNNER)
-    calls = [_left_behind(call) if call.by in ended else call for call in calls]
-    return ConfigStatus(str(path), keeper_runs, calls, None)
+        return ConfigStatus(str(path), is_daemon_running, calls, str(error) or "the log does not answer")
+    exited_runners = {daemon.get_or_create_name() for daemon in daemons if not daemon.is_in_use}
+    if daemons and not is_daemon_running:
+        exited_runners.add(NO_RUNNER)
+    calls = [_mark_daemon_exited(call) if call.by in exited_runners else call for call in calls]
+    return ConfigStatus(str(path), is_daemon_running, calls, None)
 
 
-def _left_behind(call: OpenCall) -> OpenCall:
+def _mark_daemon_exited(call: OpenCallStatus) -> OpenCallStatus:
     """Update the displayed state of a call whose daemon has exited. It is stalled until the next daemon starts."""
-    if call.state not in _WITHOUT_A_DAEMON:
+    if call.state not in _STATE_AFTER_DAEMON_EXIT:
         return call
-    return call._replace(state=_WITHOUT_A_DAEMON[call.state], waits=_START_A_CLIENT)
+    return call._replace(state=_STATE_AFTER_DAEMON_EXIT[call.state], waits=_RESTART_HINT)
 
 
-async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]:
+async def _fetch_open_calls(server_name: str, blocker_by_call_id: dict[str, str | None]) -> list[OpenCallStatus]:
     """Fetch the open calls to a server's tools from the event log, oldest first."""
 
     def is_open(record: CallRecord) -> bool:
-        return not record.closed and record.tool.startswith(f"{server}/")
+        return not record.closed and record.tool.startswith(f"{server_name}/")
 
     async with connect() as connection:
         if not isinstance(connection, ListsCalls):
             raise EpochfenceError("this log cannot list calls")
         records = await connection.calls(is_open)
     return [
-        OpenCall(
+        OpenCallStatus(
             record.call_id,
             record.tool,
             record.opened_at_ms,
             record.runner,
-            _STATES.get(record.status, str(record.status)),
-            waiting.get(record.call_id),
+            _STATE_BY_STATUS.get(record.status, str(record.status)),
+            blocker_by_call_id.get(record.call_id),
         )
         for record in sorted(records, key=lambda record: record.opened_at_ms)
     ]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.transport.messages import Message, TransportFault, fault_error
+from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, build_fault_error
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
 from tests.support.mcp_peers.in_virtual_time import StoreServer, held
@@ -25,7 +25,7 @@ undo_new = "delete"
 undo_new_arguments = {KEY}
 """
 LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
-LOST = {"error": fault_error(None, TransportFault.LOST, "the connection was lost")["error"]}
+LOST = {"error": build_fault_error(None, TransportFault.LOST, "the connection was lost")["error"]}
 
 
 class World:
@@ -45,10 +45,10 @@ class World:
         return [record.status for record in self.cluster.records() if not record.closed]
 
 
-def lands_after(seconds: float) -> Callable[[StoreServer, Message], Awaitable[Message]]:
+def lands_after(seconds: float) -> Callable[[StoreServer, RpcMessage], Awaitable[RpcMessage]]:
     """A gateway answers for the tool, which runs on."""
 
-    async def put(server: StoreServer, params: Message) -> Message:
+    async def put(server: StoreServer, params: RpcMessage) -> RpcMessage:
         asyncio.get_running_loop().call_later(seconds, server.store.__setitem__, params["arguments"]["key"], "landed")
         return LOST
 

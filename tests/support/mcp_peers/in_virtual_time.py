@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.config import config_of
+from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import Message, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
 from epochfence.mcp_proxy.transport.session import Account, Session
 from epochfence.testing import MemoryCluster
 
@@ -39,12 +39,12 @@ class AskingServer:
         while True:
             yield await self._said.get()
 
-    def end_input(self) -> None: ...
+    def close_input(self) -> None: ...
 
     async def close(self) -> None: ...
 
 
-def text(words: str, **more: Any) -> Message:
+def text(words: str, **more: Any) -> RpcMessage:
     """A tool's answer."""
     return {"result": {"content": [{"type": "text", "text": words}], **more}}
 
@@ -56,7 +56,7 @@ class StoreServer(AskingServer):
     """
 
     def __init__(
-        self, store: dict[str, str], **instead: Callable[["StoreServer", Message], Awaitable[Message]]
+        self, store: dict[str, str], **instead: Callable[["StoreServer", RpcMessage], Awaitable[RpcMessage]]
     ) -> None:
         super().__init__()
         self.store, self.instead = store, instead
@@ -68,14 +68,14 @@ class StoreServer(AskingServer):
         if "method" in request and "id" in request:
             self._tasks.append(asyncio.create_task(self._answer(request)))
 
-    async def _answer(self, request: Message) -> None:
+    async def _answer(self, request: RpcMessage) -> None:
         params = request["params"]
         name = params.get("name", request["method"].replace("/", "_"))
         self.calls.append(name)
         answer = await self.instead.get(name, StoreServer.run)(self, params)
         self.says(to_line({"id": request["id"], **answer}))
 
-    async def run(self, params: Message) -> Message:
+    async def run(self, params: RpcMessage) -> RpcMessage:
         """The usual answer."""
         name, given = params.get("name"), params.get("arguments", {})
         await asyncio.sleep(given.get("after_s", 0))
@@ -98,23 +98,23 @@ class Client:
     """One client with a server of its own."""
 
     def __init__(self, fence: ProxyFence, server: AskingServer, account: Account | None = None) -> None:
-        self.told: list[Message] = []
+        self.told: list[RpcMessage] = []
         self.session = Session(server, fence, self._take)
         self.warnings: list[str] = []
         self.session.account, self.session.warn = account or Account(), self.warnings.append
         self._relaying = asyncio.create_task(self.session.relay())
-        self._answers: dict[int, asyncio.Future[Message]] = {}
+        self._answers: dict[int, asyncio.Future[RpcMessage]] = {}
 
     async def _take(self, line: bytes) -> None:
         self.told.append(said := json.loads(line))
         if "method" not in said:
             self._answers[said["id"]].set_result(said)
 
-    async def ask(self, method: str, **params: Any) -> Message:
+    async def ask(self, method: str, **params: Any) -> RpcMessage:
         """Send a request, and return the answer."""
         number = len(self._answers)
         self._answers[number] = asyncio.get_running_loop().create_future()
-        await self.session.from_client(to_line({"id": number, "method": method, "params": params}))
+        await self.session.handle_client_line(to_line({"id": number, "method": method, "params": params}))
         return await self._answers[number]
 
     async def call(self, tool: str, **arguments: Any) -> str:
@@ -134,10 +134,10 @@ async def held(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "connect", lambda _: cluster.connect())
         fence = ProxyFence(
-            config_of(HEAD + tools, folder / "config.toml"), DaemonFiles(folder / "place").make(), session_for
+            parse_config(HEAD + tools, folder / "config.toml"), DaemonFiles(folder / "place").create(), session_for
         )
         holding = asyncio.create_task(fence.run())
-        await fence.wait_until_held()
+        await fence.wait_until_ready()
         yield fence
-        fence.leave()
+        fence.stop()
         await holding

@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from epochfence.mcp_proxy.transport.messages import Message, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
 from tests.support.mcp_peers.in_virtual_time import AskingServer, Client, text
 
 NO_CONFIG = 'other_tools = "finish"\n'
@@ -48,7 +48,7 @@ class JournalServer(AskingServer):
         if self.habit == "refuses":
             self.says(to_line({"id": number, **text("stopped", isError=True)}))
 
-    async def _run(self, number: object, params: Message) -> None:
+    async def _run(self, number: object, params: RpcMessage) -> None:
         name, given = params["name"], params["arguments"]
         if given.get("after_s"):
             await asyncio.sleep(given["after_s"])
@@ -84,12 +84,12 @@ class ImpatientClient(Client):
         self._answers[number] = asyncio.get_running_loop().create_future()
         meta = {"_meta": {"progressToken": f"p{number}"}}
         params = {"name": tool, "arguments": arguments, **meta}
-        await self.session.from_client(to_line({"id": number, "method": "tools/call", "params": params}))
+        await self.session.handle_client_line(to_line({"id": number, "method": "tools/call", "params": params}))
         return number
 
     async def cancel(self, number: int, reason: str = "the user has stopped it") -> None:
         params = {"requestId": number, "reason": reason}
-        await self.session.from_client(to_line({"method": "notifications/cancelled", "params": params}))
+        await self.session.handle_client_line(to_line({"method": "notifications/cancelled", "params": params}))
 
     async def give_up(self, tool: str, reason: str = "the user has stopped it", **arguments: object) -> int:
         """Call a tool, and cancel the call after a second."""
@@ -107,5 +107,5 @@ class ImpatientClient(Client):
         return await self.texts(await self.begin(tool, **arguments))
 
     def die(self) -> None:
-        self.session.forget_client()
+        self.session.detach_client()
         self.session.cancel_all()

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
+from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
 from tests.support.mcp_peers import mcp_server
 from tests.support.processes.verbs import command_line, environment
 from tests.support.servers.fenced import Fenced
@@ -192,7 +192,7 @@ class Fence:
     def daemon(self) -> int | None:
         """The process that holds the fence, if any does."""
         places = Path(self.variables["XDG_STATE_HOME"], "epochfence", "mcp")
-        running = DaemonFiles(places / place_of(self.config).folder.name).running()
+        running = DaemonFiles(places / get_daemon_files(self.config).directory.name).read_info()
         return running.pid if running is not None and Path(f"/proc/{running.pid}/fd").exists() else None
 
     def kill_daemon(self) -> None:

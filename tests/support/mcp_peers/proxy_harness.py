@@ -6,10 +6,10 @@ import inspect
 
 import pytest
 
-from epochfence.mcp_proxy.config import config_of
+from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.fence import proxy_fence
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import TransportFault, fault_error
+from epochfence.mcp_proxy.transport.messages import TransportFault, build_fault_error
 from epochfence.testing import MemoryCluster, run
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer
 from tests.support.mcp_peers.journal_server import ImpatientClient
@@ -17,8 +17,8 @@ from tests.support.mcp_peers.journal_server import ImpatientClient
 FINISH = '[tools.put]\nin_doubt = "finish"\ntimeout_s = 5\n'
 WRITE = {"key": "k", "value": "v"}
 LATE_WRITE = WRITE | {"after_s": 8}
-SIGN_IN = {"error": fault_error(None, TransportFault.SIGN_IN, "Ada must sign in")["error"]}
-REFUSED = {"error": fault_error(None, TransportFault.REFUSED, "404 not found")["error"]}
+SIGN_IN = {"error": build_fault_error(None, TransportFault.SIGN_IN, "Ada must sign in")["error"]}
+REFUSED = {"error": build_fault_error(None, TransportFault.REFUSED, "404 not found")["error"]}
 
 
 def now_s():
@@ -88,7 +88,7 @@ class ProxyHarness:
     """
 
     def __init__(self, folder, patch):
-        self.files = DaemonFiles(folder / "state").make()
+        self.files = DaemonFiles(folder / "state").create()
         self.cluster = MemoryCluster(1)
         self.patch = patch
         self.store, self.tools = {}, {}
@@ -97,7 +97,7 @@ class ProxyHarness:
         patch(proxy_fence, "connect", lambda _: self.cluster.connect())
 
     def config(self, tables, head=HEAD):
-        return config_of(head + tables, self.files.folder / "config.toml")
+        return parse_config(head + tables, self.files.directory / "config.toml")
 
     def launch(self, tables, head=HEAD):
         self.fence = proxy_fence.ProxyFence(self.config(tables, head), self.files, self._session_for)
@@ -106,7 +106,7 @@ class ProxyHarness:
     async def start(self, tables, account=None, head=HEAD):
         """Start a daemon, and return its first client."""
         self.launch(tables, head)
-        await self.fence.wait_until_held()
+        await self.fence.wait_until_ready()
         return self.client(account)
 
     def client(self, account=None):
@@ -132,7 +132,7 @@ class ProxyHarness:
         self.cluster.reconnect()
 
     async def roll_back(self):
-        await self.fence._calls.undo(self.first_call_id, wait=False)
+        await self.fence._runtime.undo(self.first_call_id, wait=False)
 
     @property
     def first_call_id(self):

@@ -8,8 +8,8 @@ import pytest
 
 from epochfence.clients import Planner, call_ids
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.fence.accounts import account_of
-from epochfence.mcp_proxy.transport.servers import Greeting
+from epochfence.mcp_proxy.fence.accounts import identify_account
+from epochfence.mcp_proxy.transport.servers import Handshake
 from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers.fenced_store import DELETE
 from tests.support.mcp_peers.in_virtual_time import text
@@ -35,7 +35,7 @@ def jwt(user, expires):
 
 def differences(config, *greetings):
     server = ServerConfig(name="store", **({} if "url" in config else {"command": ["store"]}), **config)
-    one, other = (account_of(server, greeting) for greeting in greetings)
+    one, other = (identify_account(server, greeting) for greeting in greetings)
     return " ".join(part for part in ("name", "environment", "lasting") if getattr(one, part) != getattr(other, part))
 
 
@@ -57,17 +57,18 @@ def differences(config, *greetings):
     ],
 )
 def test_a_variable_changes_only_its_part_of_the_account(config, variable, values, differing):
-    assert differences(config, *(Greeting({variable: value}, ".") for value in values)) == differing
+    assert differences(config, *(Handshake({variable: value}, ".") for value in values)) == differing
 
 
 def test_another_directory_may_be_another_account():
-    assert differences({}, Greeting({}, "a"), Greeting({}, "b")) == "environment"
+    assert differences({}, Handshake({}, "a"), Handshake({}, "b")) == "environment"
 
 
 @pytest.mark.parametrize("config", [{"url": URL}, {"url": URL, "account": []}])
 def test_users_who_have_signed_in_stay_apart(config):
     assert (
-        differences(config, Greeting({}, ".", user="ada"), Greeting({}, ".", user="bob")) == "name environment lasting"
+        differences(config, Handshake({}, ".", user="ada"), Handshake({}, ".", user="bob"))
+        == "name environment lasting"
     )
 
 
@@ -146,6 +147,6 @@ async def test_a_key_is_free_for_a_new_token_after_a_rollback(proxy):
 
 def test_the_digest_of_an_account_is_stable_because_call_ids_contain_it():
     assert (
-        account_of(ServerConfig(name="store", command=["store"]), Greeting({"TOKEN": "a"}, ".")).name
+        identify_account(ServerConfig(name="store", command=["store"]), Handshake({"TOKEN": "a"}, ".")).name
         == "3266793026b33781"
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.fence.bodies import Bodies
+from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.protocol.admission import Parameters
 from epochfence.testing import MemoryCluster, run
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK
@@ -28,7 +28,7 @@ FORTY_DAYS_S = 40 * 86_400
 
 @pytest.fixture
 def bodies(tmp_path):
-    return Bodies(tmp_path, 600, "log")
+    return BodyStore(tmp_path, 600, "log")
 
 
 def age(folder, seconds):
@@ -37,9 +37,9 @@ def age(folder, seconds):
 
 
 def store(bodies, *calls):
-    stored = run(bodies.for_log(LARGE))
+    stored = run(bodies.encode(LARGE))
     for call_id in calls:
-        run(bodies.note_call(call_id, None, b"{}", stored))
+        run(bodies.add_references(call_id, None, b"{}", stored))
     return stored
 
 
@@ -51,21 +51,21 @@ def clean(bodies, unfinished=(), remembered=()):
         asked.append(call_id)
         return call_id in remembered
 
-    run(bodies.delete_forgotten(unfinished.__contains__, is_remembered))
+    run(bodies.delete_expired(unfinished.__contains__, is_remembered))
     return asked
 
 
 @pytest.mark.parametrize(("size", "share", "files"), [(600, 1, 0), (601, 1, 1), (100, 6, 0), (101, 6, 1)])
 def test_a_body_goes_into_a_file_above_its_share_of_the_limit(bodies, tmp_path, size, share, files):
     body = {"v": "x" * (size - len('{"v":""}'))}
-    assert bodies.whole(run(bodies.for_log(body, share))) == body
+    assert bodies.decode(run(bodies.encode(body, share))) == body
     assert len(list(tmp_path.iterdir())) == files
 
 
 def test_another_machine_reads_the_parts_of_up_to_10_000_bytes(bodies, tmp_path):
     small = {"fits": "x" * 9_998, "arguments": {"key": "k"}}
     body = small | {"over": "x" * 9_999, "half": "\ud800", "arguments": {"key": "k", **LARGE}, "content": [LARGE]}
-    read = Bodies(tmp_path / "other", 600).whole(run(bodies.for_log(body)))
+    read = BodyStore(tmp_path / "other", 600).decode(run(bodies.encode(body)))
     assert "does not fit into the log" in read.pop("content")[0]["text"]
     assert read == small
 
@@ -74,22 +74,22 @@ def test_another_machine_reads_the_parts_of_up_to_10_000_bytes(bodies, tmp_path)
 def test_a_shared_file_stays_until_its_last_call_is_forgotten(bodies, tmp_path, reason, asked):
     stored = store(bodies)
     for call_id in "abc":
-        run(bodies.note_call(call_id, stored))
+        run(bodies.add_references(call_id, stored))
         age(tmp_path, FORTY_DAYS_S)
-    assert (clean(bodies, **{reason: ["b"]}), bodies.whole(stored)) == (asked, LARGE)
+    assert (clean(bodies, **{reason: ["b"]}), bodies.decode(stored)) == (asked, LARGE)
     clean(bodies)
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("calls", [[], ["of another log"]])
 def test_a_file_without_a_call_in_this_log_stays_for_40_days(bodies, tmp_path, calls, monkeypatch):
-    stored = store(Bodies(tmp_path, 600, "another log"), *calls)
+    stored = store(BodyStore(tmp_path, 600, "another log"), *calls)
     (tmp_path / "torn.note").touch()
     for file in tmp_path.iterdir():
         os.utime(file, (0, 0))
     monkeypatch.setattr(time, "time", lambda: FORTY_DAYS_S - 1)
     clean(bodies)
-    assert bodies.whole(stored) == LARGE
+    assert bodies.decode(stored) == LARGE
     monkeypatch.setattr(time, "time", lambda: FORTY_DAYS_S + 1)
     clean(bodies)
     assert list(tmp_path.iterdir()) == []
@@ -101,16 +101,16 @@ def test_a_file_stays_if_a_new_call_uses_it_during_the_cleanup(bodies, tmp_path,
     age(tmp_path, 60)
 
     async def is_remembered(call_id):
-        await (bodies.for_log(LARGE) if step == "stores" else bodies.note_call(call_id, stored))
+        await (bodies.encode(LARGE) if step == "stores" else bodies.add_references(call_id, stored))
         return False
 
-    run(bodies.delete_forgotten(lambda _: False, is_remembered))
-    assert bodies.whole(stored) == LARGE
+    run(bodies.delete_expired(lambda _: False, is_remembered))
+    assert bodies.decode(stored) == LARGE
 
 
 def test_a_call_goes_on_if_its_note_cannot_be_written(bodies, monkeypatch):
     monkeypatch.setattr(Path, "write_text", raises(OSError("disk full")))
-    assert bodies.whole(store(bodies, "a")) == LARGE
+    assert bodies.decode(store(bodies, "a")) == LARGE
 
 
 def test_a_full_disk_does_not_damage_the_equal_body_of_an_earlier_call(bodies, monkeypatch):
@@ -126,15 +126,15 @@ def test_a_full_disk_does_not_damage_the_equal_body_of_an_earlier_call(bodies, m
     monkeypatch.setattr(Path, "write_bytes", write_a_part)
     with suppress(OSError):
         store(bodies)
-    assert bodies.whole(stored) == LARGE
+    assert bodies.decode(stored) == LARGE
 
 
 @pytest.mark.parametrize("value", ["../other.json", 7, "0" * 64])
 def test_an_answer_with_the_reserved_field_is_not_taken_for_a_file_name(tmp_path, value):
     (tmp_path / "other.json").write_text('{"of": "another file"}')
-    bodies, answer = Bodies(tmp_path / "bodies", 600), {"epochfence/whole": value, "id": 1}
-    assert bodies.whole(run(bodies.for_log(answer))) == answer
-    assert bodies.whole(json.dumps(answer).encode()) == {"id": 1}
+    bodies, answer = BodyStore(tmp_path / "bodies", 600), {"epochfence/whole": value, "id": 1}
+    assert bodies.decode(run(bodies.encode(answer))) == answer
+    assert bodies.decode(json.dumps(answer).encode()) == {"id": 1}
 
 
 @with_proxy

@@ -54,13 +54,13 @@ def test_the_newest_10_000_tool_names_are_stored(tmp_path):
     for stored, kept in [(json.dumps(names), names[1:]), ("[", []), ("7", [])]:
         file.write_text(stored)
         unconfigured_tools.store_name(file, "new")
-        assert unconfigured_tools.stored_names(file) == [*kept, "new"]
+        assert unconfigured_tools.load_names(file) == [*kept, "new"]
 
 
 @with_proxy
 async def test_a_tool_whose_table_is_removed_is_no_longer_undone(proxy):
     client = await proxy.start(DELETE)
-    proxy.fence.take(proxy.config(NO_CONFIG))
+    proxy.fence.apply_config(proxy.config(NO_CONFIG))
     proxy.tools["put"] = writes_and_answers(LOST)
     await client.begin("put", **WRITE)
     await asyncio.sleep(60)
@@ -155,7 +155,7 @@ async def test_a_refusal_names_the_blocking_call_of_another_daemon(proxy, settin
     table = f'[tools.put]\n{setting} = "$.arguments.key"\n'
     await (await proxy.start(table)).begin("put", **LATE_WRITE)
     await asyncio.sleep(1)
-    proxy.files = type(proxy.files)(proxy.files.folder.with_name("other")).make()
+    proxy.files = type(proxy.files)(proxy.files.directory.with_name("other")).create()
     client = await proxy.start(table + "timeout_s = 5")
     assert f"{proxy.first_call_id} is running" in await client.call("put", **LATE_WRITE)
 

@@ -96,7 +96,7 @@ async def test_a_clients_timeout_is_held_back_for_linger_and_the_answer_is_await
     assert client.server.cancellations == 0
     await asyncio.sleep(0.7)
     assert client.server.cancellations == 1
-    await proxy.fence.until_ended(client.session, 100)
+    await proxy.fence.drain_session(client.session, 100)
     assert (now_s(), client.server.cancellations) == (pytest.approx(41.5, abs=0.6), 1)
 
 
@@ -107,7 +107,7 @@ async def test_a_repeat_does_not_prolong_the_wait_after_the_server_has_got_the_c
     await client.give_up("put", **WRITE)
     assert "was not run again" in await client.call("put", **WRITE)
     assert now_s() == pytest.approx(3, abs=0.1), "it waits for settle_s"
-    await proxy.fence.until_ended(client.session, 100)
+    await proxy.fence.drain_session(client.session, 100)
     assert now_s() == pytest.approx(21, abs=0.6)
 
 
@@ -121,8 +121,8 @@ async def test_the_server_of_a_dead_client_is_kept_for_its_running_call_up_to_a_
     await client.begin("put", **WRITE, after_s=takes_s)
     await asyncio.sleep(1)
     client.die()
-    await proxy.fence.until_ended(proxy.client().session, 3)
-    await proxy.fence.until_ended(client.session, 10)
+    await proxy.fence.drain_session(proxy.client().session, 3)
+    await proxy.fence.drain_session(client.session, 10)
     assert now_s() == pytest.approx(ends_at_s, abs=0.05)
 
 
@@ -135,7 +135,7 @@ async def test_the_server_of_a_dead_client_is_kept_while_a_retry_waits_for_it(pr
     client.die()
     retry = asyncio.create_task(proxy.client().call("put", **WRITE, after_s=35))
     await asyncio.sleep(1)
-    await proxy.fence.until_ended(client.session, limit_s)
+    await proxy.fence.drain_session(client.session, limit_s)
     await client.server.close()
     assert (await retry, proxy.requests) == ("done", ["put"])
 
@@ -163,7 +163,7 @@ def test_the_pause_counts_for_the_watchdog_but_does_not_hold_resources(in_doubt,
     def tool_with(linger_s):
         server = ServerConfig(name="store", command=["store"], settle_s=3, linger_s=linger_s)
         table = ToolConfig(in_doubt=in_doubt, timeout_s=5, max_timeout_s=9)
-        return core_terms.PausingTool("put", None, **core_terms.times_of(server, table))
+        return core_terms.PausingTool("put", None, **core_terms.build_tool_options(server, table))
 
     tool, longest_ms = tool_with(20), (9 + pause_s) * 1000
     assert (tool.quiet_ms, tool.timeout_in_log_ms) == (quiet_s * 1000, longest_ms)

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.config_mistakes import in_itself, with_the_server
-from epochfence.mcp_proxy.config import ToolConfig, config_of
-from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, undo_request
-from epochfence.mcp_proxy.json_paths import MISSING, fill
+from epochfence.mcp_proxy.authoring.config_mistakes import find_server_mismatches, find_static_mistakes
+from epochfence.mcp_proxy.config import ToolConfig, parse_config
+from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, build_undo_request
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
 SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
@@ -45,14 +45,14 @@ SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
 )
 def test_a_wrong_value_in_the_config_is_named(text: str, why: str) -> None:
     with pytest.raises(UsageError) as raised:
-        config_of(text, Path("fence.toml"))
+        parse_config(text, Path("fence.toml"))
     assert why in str(raised.value)
 
 
 def test_a_value_of_the_config_is_not_repeated_in_an_error() -> None:
     text = '[server]\nname = "a"\nurl = "https://a"\nheaders = {Authorization = ["secret"]}'
     with pytest.raises(UsageError) as raised:
-        config_of(text, Path("fence.toml"))
+        parse_config(text, Path("fence.toml"))
     assert "secret" not in str(raised.value)
 
 
@@ -81,7 +81,7 @@ WORLD: dict[str, Any] = {
     ],
 )
 def test_a_template_is_filled_with_what_is_known(template: Any, filled: Any) -> None:
-    assert fill(template, WORLD) == filled
+    assert fill_template(template, WORLD) == filled
 
 
 def test_an_optional_path_is_left_out_and_a_pattern_takes_a_part_of_a_text() -> None:
@@ -90,8 +90,8 @@ def test_an_optional_path_is_left_out_and_a_pattern_takes_a_part_of_a_text() -> 
         "row": "$.arguments.row?",
         "id": {"$in": "$.result.text", "$match": r"(\d)"},
     }
-    assert fill(template, WORLD) == {"seat": 12, "id": "7"}
-    assert fill({"$in": "$.result.text", "$match": "(none)"}, WORLD) is MISSING
+    assert fill_template(template, WORLD) == {"seat": 12, "id": "7"}
+    assert fill_template({"$in": "$.result.text", "$match": "(none)"}, WORLD) is MISSING
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
 
     def told(value: str) -> str:
         fenced = ToolConfig(undo="free", undo_arguments={"id": value})
-        return "".join([*in_itself(fenced), *with_the_server("book", fenced, tools)])
+        return "".join([*find_static_mistakes(fenced), *find_server_mismatches("book", fenced, tools)])
 
     assert why in told(value)
     assert told("$.arguments.seat") == told("$.arguments.row?") == told("closed by the fence") == ""
@@ -126,13 +126,16 @@ def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
 
 def test_an_undo_is_not_sent_with_an_empty_list_of_things() -> None:
     tool = ToolConfig(undo="delete", undo_arguments={"ids": "$.result.structuredContent.made[*].id"})
-    assert undo_request(tool, {"result": {"structuredContent": {"made": []}}}) is None
-    assert undo_request(tool, {"result": {"structuredContent": {"made": [{"id": 1}]}}}) == ("delete", {"ids": [1]})
+    assert build_undo_request(tool, {"result": {"structuredContent": {"made": []}}}) is None
+    assert build_undo_request(tool, {"result": {"structuredContent": {"made": [{"id": 1}]}}}) == (
+        "delete",
+        {"ids": [1]},
+    )
 
 
 @pytest.mark.parametrize("old", ["Key not found: k", "(nil)", "", "Error retrieving key k: WRONGTYPE", "PNG\ufffd"])
 def test_a_notice_or_a_damaged_text_is_never_written_back(old: str) -> None:
     tool = ToolConfig(before="get", undo="set", undo_arguments={"value": "$.before.text"})
-    assert undo_request(tool, {"before": {"content": [{"text": "old"}]}}) == ("set", {"value": "old"})
+    assert build_undo_request(tool, {"before": {"content": [{"text": "old"}]}}) == ("set", {"value": "old"})
     with pytest.raises(NeedsPersonError):
-        undo_request(tool, {"before": {"content": [{"text": old}]}})
+        build_undo_request(tool, {"before": {"content": [{"text": old}]}})

@@ -10,7 +10,7 @@ from epochfence.audit.search import find_calls
 from epochfence.calls.finishing import deliveries
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.config import config_of
+from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy
@@ -307,7 +307,7 @@ async def test_a_mask_is_never_written_back(world):
 
 def test_an_undo_cannot_use_an_unlogged_argument(tmp_path):
     with pytest.raises(UsageError, match="keeps out of the log"):
-        config_of(HEAD + DELETE + 'unlogged = ["key"]', tmp_path)
+        parse_config(HEAD + DELETE + 'unlogged = ["key"]', tmp_path)
 
 
 @pytest.mark.parametrize(

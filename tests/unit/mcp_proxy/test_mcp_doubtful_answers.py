@@ -7,13 +7,13 @@ import pytest
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.lookups import Lookup, compared_evidence, declared_evidence
-from epochfence.mcp_proxy.fence.secret_masking import Secrets
-from epochfence.mcp_proxy.fence.server_errors import error_of, had_no_effect
+from epochfence.mcp_proxy.fence.lookups import LookupExchange, classify_by_config, classify_by_control
+from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
+from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
-from epochfence.mcp_proxy.fence.server_wording import control_arguments
-from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.fence.server_wording import build_control_arguments
+from epochfence.mcp_proxy.fence.undo_plan import get_undo_error
+from epochfence.mcp_proxy.transport.messages import ServerResponse
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import with_proxy, writes_and_answers
@@ -21,7 +21,9 @@ from tests.support.mcp_peers.proxy_harness import with_proxy, writes_and_answers
 
 def lookup(words, key="A1"):
     """A leading "!" makes the answer an error."""
-    return Lookup({"key": key}, ServerAnswer(text(words.removeprefix("!"), isError=words.startswith("!")), b""))
+    return LookupExchange(
+        {"key": key}, ServerResponse(text(words.removeprefix("!"), isError=words.startswith("!")), b"")
+    )
 
 
 @pytest.mark.parametrize("control", [None, lookup("!busy", "B2")], ids=["none", "failed"])
@@ -37,7 +39,7 @@ def lookup(words, key="A1"):
     ],
 )
 def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control, words, matches_config, evidence):
-    assert compared_evidence(lookup(words), control, matches_config=matches_config).name == evidence
+    assert classify_by_control(lookup(words), control, matches_absent_pattern=matches_config).name == evidence
 
 
 @pytest.mark.parametrize(
@@ -60,7 +62,7 @@ def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control
     ],
 )
 def test_an_effect_is_present_only_if_the_answer_shows_a_record(key, words, control, evidence):
-    assert compared_evidence(lookup(words, key), lookup(control, "B2"), matches_config=False).name == evidence
+    assert classify_by_control(lookup(words, key), lookup(control, "B2"), matches_absent_pattern=False).name == evidence
 
 
 @pytest.mark.parametrize(
@@ -72,28 +74,28 @@ def test_an_effect_is_present_only_if_the_answer_shows_a_record(key, words, cont
     ],
 )
 def test_a_declared_notice_counts_in_an_error_but_not_in_a_question(answer, evidence):
-    assert declared_evidence("gone", Lookup({}, ServerAnswer(answer, b""))).name == evidence
+    assert classify_by_config("gone", LookupExchange({}, ServerResponse(answer, b""))).name == evidence
 
 
 def test_a_pattern_that_times_out_leaves_the_doubt(monkeypatch):
     def times_out(pattern, words, *, whole=False, if_slow=False):
         return pattern is not None and if_slow
 
-    for function in (declared_evidence, had_no_effect, failure_of_undo):
+    for function in (classify_by_config, had_no_effect, get_undo_error):
         monkeypatch.setattr(f"{function.__module__}.matches", times_out)
     tool = ToolConfig(undo="delete", doubtful="slow", undo_failed="slow", absent="slow")
-    assert {declared_evidence("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
+    assert {classify_by_config("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
     assert not had_no_effect(lookup("!words").response, tool)
-    assert failure_of_undo(tool, lookup("words").response) == "words"
+    assert get_undo_error(tool, lookup("words").response) == "words"
 
 
 def test_a_question_of_the_server_is_no_effect():
-    assert had_no_effect(ServerAnswer(text("", resultType="input_required"), b""), ToolConfig())
+    assert had_no_effect(ServerResponse(text("", resultType="input_required"), b""), ToolConfig())
 
 
 @pytest.mark.parametrize(("name", "form"), [("a.txt", r"a\w+\.txt"), ("0a-0123456789ab", r"0a-\d{12}")])
 def test_a_made_up_name_keeps_its_form(name, form):
-    made_up = control_arguments({"folder": "f", "id": name}, ["id"])
+    made_up = build_control_arguments({"folder": "f", "id": name}, ["id"])
     assert re.fullmatch(form, made_up.pop("id"))
     assert made_up == {"folder": "f"}
 
@@ -119,34 +121,40 @@ def test_up_to_100_quoted_arguments_are_not_taken_for_a_timeout(quotations, is_t
 
 @pytest.mark.parametrize(("secret", "is_masked"), [("abc", False), ("abcd", True), (1234, True), ("true", False)])
 def test_a_secret_is_masked_in_answers_from_four_characters_on(secret, is_masked):
-    secrets = Secrets(ServerConfig(name="s", command=["s"]), ToolConfig(unlogged=["pin"]), None, {"pin": secret})
+    secrets = SecretMasker(ServerConfig(name="s", command=["s"]), ToolConfig(unlogged=["pin"]), None, {"pin": secret})
     assert secrets.mask({"type": secret, "echo": [secret]}) == {"type": secret, "echo": [MASK if is_masked else secret]}
 
 
 def test_long_errors_answers_and_arguments_are_cut_for_the_model():
-    assert error_of(lookup("!" + "#" * 1_001).response) == "#" * 1_000
-    assert model_messages.has_succeeded(text("#" * 1_001)["result"]).count("#") == 1_000
-    assert ["…" in model_messages.note("put", "#" * (size - 2), "") for size in (300, 301)] == [False, True]
+    assert get_error_text(lookup("!" + "#" * 1_001).response) == "#" * 1_000
+    assert model_messages.format_success_outcome(text("#" * 1_001)["result"]).count("#") == 1_000
+    assert ["…" in model_messages.format_outcome_notice("put", "#" * (size - 2), "") for size in (300, 301)] == [
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(
     "result", [{"structuredContent": {"id": "A1"}}, {"content": [{"type": "image", "data": "AA"}]}]
 )
 def test_a_record_without_text_is_not_an_empty_answer(result):
-    found, control = Lookup({}, ServerAnswer({"result": result}, b"")), Lookup({}, lookup("").response)
-    assert compared_evidence(found, control, matches_config=False).name == "PRESENT"
+    found, control = (
+        LookupExchange({}, ServerResponse({"result": result}, b"")),
+        LookupExchange({}, lookup("").response),
+    )
+    assert classify_by_control(found, control, matches_absent_pattern=False).name == "PRESENT"
 
 
 def test_a_lost_connection_of_a_bridge_is_in_doubt_only_as_a_protocol_error():
     assert not had_no_effect(
-        ServerAnswer({"error": {"code": -32000, "message": "Connection closed"}}, b""), ToolConfig()
+        ServerResponse({"error": {"code": -32000, "message": "Connection closed"}}, b""), ToolConfig()
     )
     assert had_no_effect(lookup("!Connection closed").response, ToolConfig())
 
 
 def test_a_secret_that_contains_another_is_masked_whole_and_other_values_stay():
     plain = {"count": 1234, "password": True, "pairs": [["color", "blue"]]}
-    secrets = Secrets(
+    secrets = SecretMasker(
         ServerConfig(name="s", command=["s"]),
         ToolConfig(in_doubt="finish"),
         None,

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence.accounts import account_of
+from epochfence.mcp_proxy.fence.accounts import identify_account
 from epochfence.mcp_proxy.fence.cancellations import is_timeout
 from epochfence.mcp_proxy.fence.server_errors import had_no_effect
-from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
-from epochfence.mcp_proxy.transport.servers import Greeting
-from epochfence.mcp_proxy.transport.tool_hints import tool_of
+from epochfence.mcp_proxy.fence.undo_plan import get_undo_error
+from epochfence.mcp_proxy.transport.messages import ServerResponse
+from epochfence.mcp_proxy.transport.servers import Handshake
+from epochfence.mcp_proxy.transport.tool_hints import parse_tool
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import run
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK, World
@@ -106,7 +106,7 @@ def test_an_answer_that_begins_like_an_error_is_escalated(tmp_path, tool):
 
 
 def account(**variables):
-    return account_of(ServerConfig(name="s", command=["s"]), Greeting(variables, "/"))
+    return identify_account(ServerConfig(name="s", command=["s"]), Handshake(variables, "/"))
 
 
 @pytest.mark.parametrize(
@@ -119,11 +119,11 @@ def test_clients_that_differ_in_a_variable_do_not_own_each_others_calls(name):
 
 def test_another_terminal_is_the_same_account_but_an_undo_can_tell_them_apart():
     first, second = account(SHLVL="1", PATH="/a"), account(SHLVL="2", PATH="/b")
-    assert (first.owns(second.environment), first.process == second.process) == (True, False)
+    assert (first.owns(second.environment), first.full_environment == second.full_environment) == (True, False)
 
 
 def test_a_call_of_0_4_is_not_claimed_by_a_client_whose_host_it_did_not_record():
-    stored = account().released
+    stored = account().legacy_environment
     assert (account(PYTHONPATH="x").owns(stored), account(SSH_HOST="production").owns(stored)) == (True, False)
 
 
@@ -134,15 +134,15 @@ def test_a_person_who_mentions_a_deadline_still_stops_the_call(reason):
 
 def test_the_words_of_an_sdk_about_another_tool_prove_nothing():
     def did_nothing(words):
-        return had_no_effect(ServerAnswer(text(words, isError=True), b""), ToolConfig(harmless="sold out"), "rent")
+        return had_no_effect(ServerResponse(text(words, isError=True), b""), ToolConfig(harmless="sold out"), "rent")
 
     assert (did_nothing("Unknown tool: rent"), did_nothing("Unknown tool: hammer")) == (True, False)
 
 
 def test_an_undo_whose_tool_is_not_found_has_failed():
-    answer = ServerAnswer(text("MCP error -32602: Tool delete not found", isError=True), b"")
-    assert failure_of_undo(ToolConfig(undo="delete", absent="not found"), answer)
+    answer = ServerResponse(text("MCP error -32602: Tool delete not found", isError=True), b"")
+    assert get_undo_error(ToolConfig(undo="delete", absent="not found"), answer)
 
 
 def test_a_servers_hint_counts_for_more_than_a_name():
-    assert not tool_of({"name": "list_for_sale", "annotations": {"destructiveHint": True}}).is_safe_to_call
+    assert not parse_tool({"name": "list_for_sale", "annotations": {"destructiveHint": True}}).is_safe_to_call

@@ -12,11 +12,11 @@ import pytest
 
 from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
-from epochfence.mcp_proxy.fence.account_keys import differing_arguments
-from epochfence.mcp_proxy.fence.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.account_keys import find_differing_arguments
+from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import Message, TransportFault, fault_error, to_line
-from epochfence.mcp_proxy.transport.session import PERSON_S, Account
+from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, build_fault_error, to_line
+from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S, Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster, run
@@ -145,7 +145,9 @@ async def test_a_client_that_cancels_and_calls_again_keeps_the_second_effect(wor
         client = Client(fence, world.server())
         first = asyncio.create_task(client.call("put", key="k", value="first", after_s=3))
         await asyncio.sleep(1)
-        await client.session.from_client(to_line({"method": "notifications/cancelled", "params": {"requestId": 0}}))
+        await client.session.handle_client_line(
+            to_line({"method": "notifications/cancelled", "params": {"requestId": 0}})
+        )
         assert await client.call("put", key="k", value="second") == "done"
         await asyncio.sleep(60)
         assert (world.store, first.cancel()) == ({"k": "second"}, True)
@@ -337,7 +339,9 @@ async def test_progress_moves_the_deadline_up_to_its_maximum(world, takes_s, tol
         assert len(client.told) == 1, "the client has asked for no progress"
 
 
-@pytest.mark.parametrize(("end", "told_s"), [("answered", 605), ("withdrawn", 605), ("never", PERSON_S + 5)])
+@pytest.mark.parametrize(
+    ("end", "told_s"), [("answered", 605), ("withdrawn", 605), ("never", USER_INPUT_TIMEOUT_S + 5)]
+)
 @scene
 async def test_the_deadline_stands_still_while_the_server_asks_the_client(world, end, told_s):
     async def put(server, params):
@@ -345,10 +349,10 @@ async def test_the_deadline_stands_still_while_the_server_asks_the_client(world,
         server.says(to_line({"id": "question", "method": "elicitation/create"}))
         await asyncio.sleep(600)
         if end == "answered":
-            await client.session.from_client(to_line({"id": "question", "result": {}}))
+            await client.session.handle_client_line(to_line({"id": "question", "result": {}}))
         elif end == "withdrawn":
             server.notify("cancelled", requestId="question")
-        await asyncio.sleep(PERSON_S)
+        await asyncio.sleep(USER_INPUT_TIMEOUT_S)
         return text("too late")
 
     async with world.held(DELETE) as fence:
@@ -397,8 +401,8 @@ async def test_the_late_repeat_of_an_expired_key_is_escalated_and_promised_no_un
 
 def test_a_default_or_a_changed_tool_is_no_conflict_of_a_key():
     schema = {"properties": {"to": {}, "copies": {"default": 1}, "new": {}, "cc": {}}, "required": ["to", "new"]}
-    assert differing_arguments({"to": "a", "copies": 1, "new": 1}, {"to": "a", "old": 1}, schema) == []
-    assert differing_arguments({"to": "b", "copies": 2}, {"to": "a", "cc": "c"}, schema) == ["cc", "copies", "to"]
+    assert find_differing_arguments({"to": "a", "copies": 1, "new": 1}, {"to": "a", "old": 1}, schema) == []
+    assert find_differing_arguments({"to": "b", "copies": 2}, {"to": "a", "cc": "c"}, schema) == ["cc", "copies", "to"]
 
 
 @pytest.mark.parametrize("key", ["\ud800", float("inf")], ids=["half a pair", "infinite"])
@@ -435,11 +439,11 @@ async def test_a_call_without_an_undo_needs_a_person_only_if_its_lookup_finds_it
 # ---- tasks --------------------------------------------------------------------------------------------------------
 
 
-def with_tasks(world: World, tasks: "list[asyncio.Task[Message]] | None" = None) -> StoreServer:
+def with_tasks(world: World, tasks: "list[asyncio.Task[RpcMessage]] | None" = None) -> StoreServer:
     """Runs each call as a task. Servers with the same `tasks` know each other's tasks."""
     tasks = [] if tasks is None else tasks
 
-    def state(number: int) -> Message:
+    def state(number: int) -> RpcMessage:
         end = {"status": "completed", **tasks[number].result()} if tasks[number].done() else {"status": "working"}
         return {"taskId": str(number), "ttlMs": 60_000, **end}
 
@@ -525,7 +529,7 @@ async def test_a_client_gets_the_end_in_place_of_a_handle_that_the_log_has_not_r
     async def fail(*_):
         return False
 
-    monkeypatch.setattr("epochfence.mcp_proxy.fence.undoable_call.enter_task", fail)
+    monkeypatch.setattr("epochfence.mcp_proxy.fence.undoable_call.record_task", fail)
     async with world.held(DELETE) as fence:
         assert await Client(fence, with_tasks(world)).call("put", key="k", value="v", after_s=2) == "done"
 
@@ -552,7 +556,7 @@ async def test_a_key_does_not_run_again_in_silence_for_a_new_token(world, accoun
         first, second = Client(fence, world.server(), OLD_TOKEN), Client(fence, world.server(), account)
         await first.call("append", key="k", value="a")
         if has_left:
-            first.session.forget_client()
+            first.session.detach_client()
         for _ in range(2):
             said = await second.call("append", key="k", value=value)
             assert said == "done" if len(store) == 2 else "another token has made the same call" in said
@@ -584,13 +588,15 @@ async def test_a_key_does_not_run_again_after_the_config_has_named_the_account(w
 @scene
 async def test_an_undo_with_an_expired_token_waits_and_says_so(world):
     async def refuse(server, params):
-        return {"error": fault_error(None, TransportFault.SIGN_IN, "Ada must sign in")["error"]}
+        return {"error": build_fault_error(None, TransportFault.SIGN_IN, "Ada must sign in")["error"]}
 
     refusing = {"delete": refuse, "tools_list": refuse}
     async with held(world.folder, DELETE, world.cluster, lambda: world.server(**refusing)) as fence:
         await Client(fence, world.server(**refusing)).call("put", key="k", value="v", after_s=8)
         await asyncio.sleep(600)
-        assert [one.waits for one in owed_in(DaemonFiles(world.folder / "place"))] == ["Ada must sign in"]
+        assert [one.waits for one in read_outstanding_calls(DaemonFiles(world.folder / "place"))] == [
+            "Ada must sign in"
+        ]
         assert (world.open_calls, fence.is_idle) == ([Status.COMPENSATING], False)
         await asyncio.sleep(600)
         assert world.open_calls == [Status.ESCALATED], "a person is told of a long wait"
@@ -605,10 +611,10 @@ async def test_a_call_of_a_lost_machine_is_undone_by_another_only_if_both_reach_
     world.store["k"] = "v"
     async with world.held(head + DELETE), world.cluster.connect() as connection, Planner(connection) as planner:
         body = b'{"arguments":{"key":"k"},"by":"lost"}'
-        permit = await planner.open("store/put", body, timeout_ms=(5 + PERSON_S) * 1000)
+        permit = await planner.open("store/put", body, timeout_ms=(5 + USER_INPUT_TIMEOUT_S) * 1000)
         assert isinstance(permit, Permit)
         await planner.timeout(permit)
-        await asyncio.sleep(PERSON_S)
+        await asyncio.sleep(USER_INPUT_TIMEOUT_S)
         assert world.store == {"k": "v"}
         await asyncio.sleep(300)
         assert (world.store, world.open_calls) == end

@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall, is_timeout, next_step
-from epochfence.mcp_proxy.transport.client_presence import presence_notice, stream_notice
+from epochfence.mcp_proxy.fence.cancellations import CancellationAction, CancelledCall, choose_action, is_timeout
+from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
@@ -183,7 +183,7 @@ async def test_a_client_that_ends_its_input_has_given_up_unless_it_is_a_pipeline
         client = world.client(fence)
         number = await client.begin("add", **SLOW)
         await asyncio.sleep(waits_s)
-        await client.session.finish(20)
+        await client.session.handle_client_eof(20)
         assert await client.texts(number) == ["entry 1"]
         client.die()
         await world.client(fence).read("add", **SLOW)
@@ -198,10 +198,10 @@ async def test_a_call_whose_stream_broke_is_repeated_without_a_second_effect(wor
         client = world.client(fence)
         number = await client.begin("add", **SLOW)
         await asyncio.sleep(breaks_s)
-        await client.session.from_client(to_line(stream_notice(number, is_open=False)))
+        await client.session.handle_client_line(to_line(build_stream_notification(number, is_open=False)))
         await asyncio.sleep(again_s)
         if is_new_session:
-            await client.session.from_client(to_line(presence_notice(is_away=True)))
+            await client.session.handle_client_line(to_line(build_presence_notification(is_disconnected=True)))
             client = world.client(fence)
         assert ((await client.read("add", **SLOW))[0], await client.read("entries")) == ("entry 1", ["a"])
 
@@ -212,9 +212,9 @@ async def test_a_client_that_resumes_a_stream_is_told_by_that(world, resumes_s):
     async with world.held() as fence:
         client = world.client(fence)
         number = await client.begin("add", **SLOW)
-        await client.session.from_client(to_line(stream_notice(number, is_open=False)))
+        await client.session.handle_client_line(to_line(build_stream_notification(number, is_open=False)))
         await asyncio.sleep(resumes_s)
-        await client.session.from_client(to_line(stream_notice(number, is_open=True)))
+        await client.session.handle_client_line(to_line(build_stream_notification(number, is_open=True)))
         assert (await client.texts(number), await client.read("add", **SLOW)) == (["entry 1"], ["entry 2"])
 
 
@@ -283,7 +283,7 @@ async def test_the_id_of_a_cancelled_call_can_be_used_again(world):
         await asyncio.sleep(0.1)
         world.server.cancelled.clear()
         params = {"name": "add", "arguments": {"value": "b"}}
-        await client.session.from_client(to_line({"id": number, "method": "tools/call", "params": params}))
+        await client.session.handle_client_line(to_line({"id": number, "method": "tools/call", "params": params}))
         assert ((await client.texts(number))[0], world.journal) == ("entry 1", ["b"])
         await asyncio.sleep(30)
 
@@ -452,14 +452,14 @@ async def test_resources_of_two_kinds_do_not_meet_by_their_values(world, kind, j
 
 def test_each_cancellation_is_sent_in_the_end_and_no_call_is_given_up_before():
     for flags in itertools.product([False, True], repeat=4):
-        at_once, in_the_end = (next_step(CancelledCall(*flags, waited_s), 60, 10) for waited_s in (0, 60))
+        at_once, in_the_end = (choose_action(CancelledCall(*flags, waited_s), 60, 10) for waited_s in (0, 60))
         call = CancelledCall(*flags, 0)
-        if call.is_sent:
-            assert (at_once, in_the_end) == (CancellationStep.WAIT, CancellationStep.GIVE_UP)
-        elif call.is_repeated:
-            assert (at_once, in_the_end) == (CancellationStep.WAIT, CancellationStep.WAIT)
+        if call.is_cancellation_sent:
+            assert (at_once, in_the_end) == (CancellationAction.WAIT, CancellationAction.ABORT)
+        elif call.has_waiting_repeat:
+            assert (at_once, in_the_end) == (CancellationAction.WAIT, CancellationAction.WAIT)
         else:
-            assert (at_once is CancellationStep.WAIT, in_the_end) == (call.is_timeout, CancellationStep.SEND)
+            assert (at_once is CancellationAction.WAIT, in_the_end) == (call.is_timeout, CancellationAction.SEND)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from epochfence.mcp_proxy.transport.listen import HttpClients
+from epochfence.mcp_proxy.transport.listen import ListenerApp
 
 
 @pytest.mark.parametrize("token", [None, ""])
@@ -14,7 +14,7 @@ def test_without_a_token_a_web_page_under_another_name_is_refused(tmp_path: Path
     """An empty variable gives an empty token."""
 
     async def scene() -> None:
-        clients = HttpClients(tmp_path / "none.toml", "127.0.0.1", token)
+        clients = ListenerApp(tmp_path / "none.toml", "127.0.0.1", token)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(clients)) as page:
             headers = {"Content-Type": "application/json"}
             answers = [

@@ -10,8 +10,8 @@ from epochfence.mcp_proxy.fence import (
     proxy_fence,
     unconfigured_tools,
 )
-from epochfence.mcp_proxy.fence.bodies import Bodies
-from epochfence.mcp_proxy.fence.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.bodies import BodyStore
+from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
@@ -56,7 +56,7 @@ async def test_a_daemon_without_a_log_can_stop(proxy):
     proxy.cluster.connect = raises(DOWN)
     proxy.launch(DELETE)
     await asyncio.sleep(0.5)
-    proxy.fence.leave()
+    proxy.fence.stop()
     await asyncio.wait_for(proxy.running, 0.1)
 
 
@@ -205,10 +205,10 @@ async def test_the_status_file_is_written_when_the_disk_has_room_again(proxy):
         number = await client.begin("put", **WRITE, after_s=4)
         await asyncio.sleep(2.1)
     await asyncio.sleep(0.5)
-    assert [call.tool for call in owed_in(proxy.files)] == ["store/put"]
+    assert [call.tool for call in read_outstanding_calls(proxy.files)] == ["store/put"]
     assert await client.texts(number) == ["done"]
     await asyncio.sleep(0.6)
-    assert owed_in(proxy.files) == []
+    assert read_outstanding_calls(proxy.files) == []
 
 
 @pytest.mark.parametrize("error", [DOWN, FULL])
@@ -220,10 +220,10 @@ async def test_a_failed_cleanup_is_retried_after_an_hour_and_ends_with_the_fence
         tried_at.append(round(now_s()))
         raise error
 
-    proxy.patch(Bodies, "delete_forgotten", fails)
+    proxy.patch(BodyStore, "delete_expired", fails)
     await proxy.start(DELETE)
     await asyncio.sleep(3_601)
-    proxy.fence.leave()
+    proxy.fence.stop()
     await asyncio.sleep(3_601)
     assert tried_at == [0, 3_600]
 
@@ -235,7 +235,7 @@ async def test_a_blocked_call_is_refused_even_if_the_log_cannot_name_its_blocker
     proxy.tools["append"] = answers(text("done"), after_s=20)
     await client.begin("append")
     await asyncio.sleep(1)
-    proxy.patch(proxy_fence.resources, "why_blocked", state)
+    proxy.patch(proxy_fence.resources, "explain_blocker", state)
     assert "or the log is slow. Nothing was done." in await client.call("put", **WRITE)
     assert now_s() == pytest.approx(1 + wait_s, abs=0.1)
     await asyncio.sleep(30)
@@ -248,7 +248,7 @@ async def test_a_call_that_starts_while_its_refusal_is_prepared_is_not_refused(p
     proxy.tools["append"] = answers(text("done"), after_s=6.5)
     await client.begin("append")
     await asyncio.sleep(1)
-    proxy.patch(proxy_fence.resources, "why_blocked", hangs)
+    proxy.patch(proxy_fence.resources, "explain_blocker", hangs)
     assert (await client.call("put", **WRITE, after_s=3), proxy.store) == ("done", {"k": "v"})
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.mcp_proxy.client_environment import daemon_environment
+from epochfence.mcp_proxy.client_environment import build_daemon_environment
 
 
 @pytest.mark.parametrize(
@@ -17,5 +17,5 @@ def test_a_log_is_beside_the_config_if_it_is_there_or_can_only_be_there(tmp_path
         (tmp_path / file / "logs/a").touch()
     monkeypatch.chdir(tmp_path / "client")
     monkeypatch.setenv("EPOCHFENCE_LOG", "file:logs/a")
-    address = daemon_environment(tmp_path / "config/store.toml")["EPOCHFENCE_LOG"]
+    address = build_daemon_environment(tmp_path / "config/store.toml")["EPOCHFENCE_LOG"]
     assert tmp_path / "config" / address.removeprefix("file:") == tmp_path / chosen / "logs/a"

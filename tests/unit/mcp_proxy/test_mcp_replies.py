@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.server_errors import had_no_effect
-from epochfence.mcp_proxy.transport.messages import ServerAnswer, TransportFault, fault_error
+from epochfence.mcp_proxy.transport.messages import ServerResponse, TransportFault, build_fault_error
 
 CAREFUL = ToolConfig(harmless="sold out")
 TYPESCRIPT = "MCP error -32602: "
@@ -27,13 +27,13 @@ AFTER_AN_EFFECT = [
 ]
 
 
-def as_result(said: str) -> ServerAnswer:
-    return ServerAnswer({"id": 1, "result": {"isError": True, "content": [{"type": "text", "text": said}]}}, b"")
+def as_result(said: str) -> ServerResponse:
+    return ServerResponse({"id": 1, "result": {"isError": True, "content": [{"type": "text", "text": said}]}}, b"")
 
 
-def as_error(said: str) -> ServerAnswer:
+def as_error(said: str) -> ServerResponse:
     code = -32601 if "-32601" in said else -32602
-    return ServerAnswer({"id": 1, "error": {"code": code, "message": said}}, b"")
+    return ServerResponse({"id": 1, "error": {"code": code, "message": said}}, b"")
 
 
 @pytest.mark.parametrize("said", BEFORE_THE_TOOL)
@@ -71,17 +71,19 @@ def test_an_error_did_nothing_unless_the_config_doubts_it(tool: ToolConfig, said
 
 @pytest.mark.parametrize("code", [-32020, -32021, -32022, -32042])
 def test_a_refusal_of_the_protocol_is_never_an_effect(code: int) -> None:
-    assert had_no_effect(ServerAnswer({"error": {"code": code, "message": "no"}}, b""), ToolConfig(doubtful=""))
+    assert had_no_effect(ServerResponse({"error": {"code": code, "message": "no"}}, b""), ToolConfig(doubtful=""))
 
 
 def test_an_error_on_the_way_is_not_the_servers_answer() -> None:
-    assert had_no_effect(ServerAnswer(fault_error(1, TransportFault.SIGN_IN, "401"), b""), ToolConfig(doubtful=""))
-    assert not had_no_effect(ServerAnswer(fault_error(1, TransportFault.LOST, "sold out"), b""), CAREFUL)
+    assert had_no_effect(
+        ServerResponse(build_fault_error(1, TransportFault.SIGN_IN, "401"), b""), ToolConfig(doubtful="")
+    )
+    assert not had_no_effect(ServerResponse(build_fault_error(1, TransportFault.LOST, "sold out"), b""), CAREFUL)
     assert not had_no_effect(as_error("MCP error -32001: Request timed out"), ToolConfig())
 
 
 def test_a_normal_answer_may_be_a_refusal() -> None:
-    answer = ServerAnswer({"result": {"content": [{"type": "text", "text": "Error: it exists"}]}}, b"")
+    answer = ServerResponse({"result": {"content": [{"type": "text", "text": "Error: it exists"}]}}, b"")
     assert had_no_effect(answer, ToolConfig(refused="^Error"))
     assert not had_no_effect(answer, ToolConfig())
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.transport.messages import Message, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.testing import run
 from tests.support.mcp_peers.in_virtual_time import AskingServer
@@ -16,12 +16,12 @@ class Fenced(PassThrough):
     """Every tool is fenced but `read`."""
 
     def __init__(self) -> None:
-        self.called: list[Message] = []
+        self.called: list[RpcMessage] = []
 
     def is_fenced(self, session: Session, tool: str) -> bool:
         return tool != "read"
 
-    async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
+    async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:
         self.called.append(request)
         return None
 
@@ -54,7 +54,7 @@ def test_no_odd_line_goes_round_the_fence(value: bytes) -> None:
         fenced, server = Fenced(), Server()
         session = Session(server, fenced, None)
         call = b'{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"book","arguments":{"a":%s}}}\n'
-        await session.from_client(call % value)
+        await session.handle_client_line(call % value)
         assert server.got == []
         assert [json.dumps(one["id"]) for one in fenced.called] == ["1"]
 
@@ -84,7 +84,7 @@ def test_no_odd_answer_goes_round_the_fence(value: bytes) -> None:
 def test_a_line_that_is_no_message_is_for_the_server_to_judge() -> None:
     async def scene() -> None:
         server = Server()
-        await Session(server, Fenced(), None).from_client(b"no JSON\n")
+        await Session(server, Fenced(), None).handle_client_line(b"no JSON\n")
         assert server.got == [b"no JSON\n"]
 
     run(scene())
@@ -97,7 +97,7 @@ class Asking(Fenced):
         super().__init__()
         self._gives_up = gives_up
 
-    async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
+    async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:
         self.asking = asyncio.create_task(session.request(request, line))
         return b"it is being undone\n" if self._gives_up else (await self.asking).line
 
@@ -110,13 +110,13 @@ def test_a_client_answers_a_question_that_has_the_id_of_its_own_call() -> None:
         server = Server()
         session = Session(server, Asking(), told.put)
         relaying = asyncio.create_task(session.relay())
-        await session.from_client(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
+        await session.handle_client_line(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
         await server.has_a_line()
         question = to_line({"id": 2, "method": "elicitation/create", "params": {}})
         server.says(question)
         assert await told.get() == question
         answer = to_line({"id": 2, "result": {"action": "accept"}})
-        await session.from_client(answer)
+        await session.handle_client_line(answer)
         assert server.got[1:] == [answer]
         booked = to_line({"id": 2, "result": {"content": []}})
         server.says(booked)
@@ -133,11 +133,11 @@ def test_a_cancellation_that_crosses_our_answer_does_not_reach_the_server() -> N
         told: asyncio.Queue[bytes] = asyncio.Queue()
         server, fenced = Server(), Asking(gives_up=True)
         session = Session(server, fenced, told.put)
-        await session.from_client(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
+        await session.handle_client_line(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
         assert await told.get() == b"it is being undone\n"
-        assert session.running == []
+        assert session.running_handlers == []
         await server.has_a_line()
-        await session.from_client(to_line({"method": "notifications/cancelled", "params": {"requestId": 2}}))
+        await session.handle_client_line(to_line({"method": "notifications/cancelled", "params": {"requestId": 2}}))
         assert len(server.got) == 1
         fenced.asking.cancel()
 
@@ -153,10 +153,10 @@ def test_a_request_with_the_id_of_a_call_that_still_runs_is_refused(method: str)
         server, fenced = Server(), Asking(gives_up=True)
         session = Session(server, fenced, told.put)
         relaying = asyncio.create_task(session.relay())
-        await session.from_client(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
+        await session.handle_client_line(to_line({"id": 2, "method": "tools/call", "params": {"name": "book"}}))
         assert await told.get() == b"it is being undone\n"
         await server.has_a_line()
-        await session.from_client(to_line({"id": 2, "method": method, "params": {"name": "read"}}))
+        await session.handle_client_line(to_line({"id": 2, "method": method, "params": {"name": "read"}}))
         refused = json.loads(await told.get())
         assert refused["id"] == 2
         assert "a request needs an id that no other request has" in refused["error"]["message"]

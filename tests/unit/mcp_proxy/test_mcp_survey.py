@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.server_state import pattern_for_success
-from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, undo_of
-from epochfence.mcp_proxy.transport.tool_hints import NOTHING_SEEN, ObservedCalls, tool_of, words_of
+from epochfence.mcp_proxy.authoring.server_state import build_success_pattern
+from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
+from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls, parse_tool, words_of
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:
@@ -90,15 +90,15 @@ CASES: dict[str, tuple[list[dict[str, Any]], UndoGuess | None]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_an_undo_is_found_by_names_and_schemas(case: str) -> None:
     (first, *others), expected = CASES[case]
-    tools = {str(one["name"]): tool_of(one) for one in (first, *others)}
-    assert undo_of(tools[first["name"]], tools) == expected
+    tools = {str(one["name"]): parse_tool(one) for one in (first, *others)}
+    assert guess_undo(tools[first["name"]], tools) == expected
 
 
 def test_items_with_other_names_are_made_anew() -> None:
     results = {"items": {"properties": {"entityName": {}, "addedNotes": {}}}, "type": "array"}
-    add = tool_of(listed("add_notes", "notes[]", gives={"results": results}))
-    delete = tool_of({"name": "delete_notes", "inputSchema": {"properties": DELETED}})
-    undo = undo_of(add, {"add_notes": add, "delete_notes": delete})
+    add = parse_tool(listed("add_notes", "notes[]", gives={"results": results}))
+    delete = parse_tool({"name": "delete_notes", "inputSchema": {"properties": DELETED}})
+    undo = guess_undo(add, {"add_notes": add, "delete_notes": delete})
     assert undo is not None
     made = {"entityName": "$.item.entityName", "notes": "$.item.addedNotes"}
     assert undo.arguments == {"deletions": {"$each": "$.result.structuredContent.results", "$make": made}}
@@ -106,9 +106,9 @@ def test_items_with_other_names_are_made_anew() -> None:
 
 @pytest.mark.parametrize("gives", [None, {}], ids=["no schema", "an open schema"])
 def test_observed_answers_stand_in_for_a_schema(gives: dict[str, Any] | None) -> None:
-    book = tool_of(listed("book", "seat", gives=gives), ObservedCalls(1, 0.1, ("$.result.json.reference",)))
-    tools = {"book": book, "cancel_booking": tool_of(listed("cancel_booking", "reference"))}
-    assert undo_of(book, tools) == UndoGuess("cancel_booking", {"reference": "$.result.json.reference"})
+    book = parse_tool(listed("book", "seat", gives=gives), ObservedCalls(1, 0.1, ("$.result.json.reference",)))
+    tools = {"book": book, "cancel_booking": parse_tool(listed("cancel_booking", "reference"))}
+    assert guess_undo(book, tools) == UndoGuess("cancel_booking", {"reference": "$.result.json.reference"})
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_observed_answers_stand_in_for_a_schema(gives: dict[str, Any] | None) ->
     [("get_seat", None, False), ("book", None, True), ("get_seat", False, True), ("book", True, False)],
 )
 def test_a_servers_own_word_counts_more_than_a_name(name: str, reads: bool | None, has_effect: bool) -> None:
-    assert tool_of(listed(name, reads=reads), NOTHING_SEEN).has_effect is has_effect
+    assert parse_tool(listed(name, reads=reads), NO_OBSERVATIONS).has_effect is has_effect
 
 
 def test_names_have_the_same_words_however_they_are_written() -> None:
@@ -128,14 +128,14 @@ def test_names_have_the_same_words_however_they_are_written() -> None:
 
 @pytest.mark.parametrize(("gives", "takes"), [("path", "path"), ("id", "note_id")])
 def test_an_answer_that_repeats_an_argument_does_not_show_that_the_thing_is_new(gives: str, takes: str) -> None:
-    create = tool_of(listed("create_note", takes, gives={gives: {}}))
-    undo = undo_of(create, {"create_note": create, "delete_note": tool_of(listed("delete_note", takes))})
+    create = parse_tool(listed("create_note", takes, gives={gives: {}}))
+    undo = guess_undo(create, {"create_note": create, "delete_note": parse_tool(listed("delete_note", takes))})
     assert undo == UndoGuess("delete_note", {takes: f"$.arguments.{takes}"})
 
 
 @pytest.mark.parametrize("name", ["search_and_replace", "get_or_create_user", "list_push"])
 def test_a_name_that_begins_like_a_reading_may_have_an_effect(name: str) -> None:
-    assert tool_of(listed(name)).has_effect
+    assert parse_tool(listed(name)).has_effect
 
 
 @pytest.mark.parametrize(
@@ -148,5 +148,5 @@ def test_a_name_that_begins_like_a_reading_may_have_an_effect(name: str) -> None
     ],
 )
 def test_a_learned_success_fits_other_arguments_and_no_refusal(tried: str, other_success: str, refusal: str) -> None:
-    pattern = pattern_for_success(tried, {"name": "spare", "at": "J2"})
+    pattern = build_success_pattern(tried, {"name": "spare", "at": "J2"})
     assert [bool(re.search(pattern, text)) for text in (tried, other_success, refusal)] == [True, True, False]

@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls.call_log import CallLog
 from epochfence.clients import Planner
 from epochfence.errors import ClusterError
-from epochfence.mcp_proxy.fence.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.vocabulary import Status
@@ -86,7 +86,7 @@ async def test_the_running_call_of_another_daemon_is_left_alone(proxy):
     client = await proxy.start(DELETE)
     number = await client.begin("put", **WRITE, after_s=3)
     await asyncio.sleep(1)
-    proxy.files = type(proxy.files)(proxy.files.folder.with_name("other")).make()
+    proxy.files = type(proxy.files)(proxy.files.directory.with_name("other")).create()
     await proxy.start(DELETE)
     assert proxy.fence.is_idle
     assert (await client.texts(number), proxy.store) == (["done"], {"k": "v"})
@@ -96,15 +96,15 @@ async def test_the_running_call_of_another_daemon_is_left_alone(proxy):
 @with_proxy
 async def test_the_notes_of_version_0_2_say_which_calls_need_an_undo(proxy, is_undone, store):
     proxy.store["k"] = "v"
-    body = {"arguments": WRITE, "by": proxy.files.daemon_name()}
+    body = {"arguments": WRITE, "by": proxy.files.get_or_create_name()}
     async with proxy.cluster.connect() as connection, Planner(connection) as planner:
         permit = await planner.open("store/put", json.dumps(body).encode(), timeout_ms=1_805_000)
     notes = [{"call_id": call_id, "tool": "put", "at_s": 1} for call_id in ("never-opened", permit.call_id)]
     notes += [{"undone": permit.call_id}] * is_undone
-    (proxy.files.folder / "calls.jsonl").write_bytes(b"".join(map(to_line, notes)))
+    (proxy.files.directory / "calls.jsonl").write_bytes(b"".join(map(to_line, notes)))
     for damaged in ("[", "[[1]]"):
-        proxy.files.owed.write_text(damaged)
-        assert [call.call_id for call in owed_in(proxy.files)] == ["never-opened", permit.call_id]
+        proxy.files.pending_calls.write_text(damaged)
+        assert [call.call_id for call in read_outstanding_calls(proxy.files)] == ["never-opened", permit.call_id]
     await proxy.start(DELETE)
     await asyncio.sleep(30)
     assert (proxy.store, proxy.open_calls) == (store, [])
@@ -124,9 +124,9 @@ async def test_a_lost_request_counts_as_absent_only_after_timeout_and_settle_fro
 
 @with_proxy
 async def test_a_lookup_on_another_machine_does_not_prove_absence(proxy):
-    proxy.patch(type(proxy.files), "daemon_name", lambda _: "lost-1")
+    proxy.patch(type(proxy.files), "get_or_create_name", lambda _: "lost-1")
     await kill_during_write(proxy, FINISH + LOOKUP)
-    proxy.patch(type(proxy.files), "daemon_name", lambda _: "other-1")
+    proxy.patch(type(proxy.files), "get_or_create_name", lambda _: "other-1")
     proxy.store.clear()
     await proxy.start(FINISH + LOOKUP)
     await proxy.fence._runtime.log.planner.cancel(proxy.first_call_id)
@@ -137,7 +137,7 @@ async def test_a_lookup_on_another_machine_does_not_prove_absence(proxy):
 @with_proxy
 async def test_a_success_of_version_0_2_can_be_rolled_back_without_a_note(proxy):
     proxy.store["k"] = "v"
-    body = {"arguments": WRITE, "by": proxy.files.daemon_name()}
+    body = {"arguments": WRITE, "by": proxy.files.get_or_create_name()}
     async with proxy.cluster.connect() as connection, Planner(connection) as planner:
         await planner.complete(await planner.open("store/put", json.dumps(body).encode()), b"{}")
     await proxy.start(DELETE)

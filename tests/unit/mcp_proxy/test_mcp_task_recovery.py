@@ -156,7 +156,7 @@ async def test_a_handle_is_given_out_only_if_the_log_records_it_in_ten_seconds(p
     proxy.patch(CallLog, "append", append)
     client = await start_task(proxy, DELETE.replace("= 5", "= 30"), **COMPLETED)
     assert client.told[0]["result"] == (TASK | {"resultType": "task"} if gets_handle else text("done")["result"])
-    assert (bool(client.session.tasks), client.session.own_tasks) == (gets_handle, set())
+    assert (bool(client.session.tasks), client.session.active_tasks) == (gets_handle, set())
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.messages import SENDER_KEYS, LongLine, lines_of, to_line
+from epochfence.mcp_proxy.transport.messages import SENDER_KEYS, OversizedLine, read_lines, to_line
 from epochfence.mcp_proxy.transport.session import PassThrough, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.url_server import UrlServer
 from tests.support.mcp_peers.oauth_provider import served
@@ -28,14 +28,17 @@ ERA = dict(zip(SENDER_KEYS[:2], ("2026-07-28", {}), strict=True))
 @pytest.mark.parametrize(
     ("message", "found"),
     [
-        ({"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"a": LONG, "id": 8}}, LongLine(7, False)),
-        ({"method": "tools/call", "params": {"id": 8, "a": LONG}, "jsonrpc": "2.0", "id": "a"}, LongLine("a", False)),
-        ({"result": {"a": LONG, "id": 8}, "jsonrpc": "2.0", "id": 7}, LongLine(7, True)),
-        ({"jsonrpc": "2.0", "method": "note", "params": {"a": LONG, "id": 8}}, LongLine(None, False)),
+        ({"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"a": LONG, "id": 8}}, OversizedLine(7, False)),
+        (
+            {"method": "tools/call", "params": {"id": 8, "a": LONG}, "jsonrpc": "2.0", "id": "a"},
+            OversizedLine("a", False),
+        ),
+        ({"result": {"a": LONG, "id": 8}, "jsonrpc": "2.0", "id": 7}, OversizedLine(7, True)),
+        ({"jsonrpc": "2.0", "method": "note", "params": {"a": LONG, "id": 8}}, OversizedLine(None, False)),
     ],
     ids=["id first", "id last", "an answer", "a notification"],
 )
-def test_a_long_line_is_skipped_and_its_id_is_found(message: dict, found: LongLine, chunk_bytes: int) -> None:
+def test_a_long_line_is_skipped_and_its_id_is_found(message: dict, found: OversizedLine, chunk_bytes: int) -> None:
     async def scene() -> list:
         reader, text = asyncio.StreamReader(limit=2_000), b"before\n" + json.dumps(message).encode() + b"\nafter"
 
@@ -46,7 +49,7 @@ def test_a_long_line_is_skipped_and_its_id_is_found(message: dict, found: LongLi
             reader.feed_eof()
 
         feeding = asyncio.create_task(feed())
-        lines = [line async for line in lines_of(reader)]
+        lines = [line async for line in read_lines(reader)]
         await feeding
         return lines
 
@@ -154,7 +157,7 @@ def test_a_refused_greeting_says_why(response: Response, kind: type[Exception], 
 
     async def scene(url: str) -> None:
         async with session_with(url, None) as session:
-            await session.greet(None)
+            await session.perform_handshake(None)
 
     with web(answer) as origin, pytest.raises(kind, match=text):
         asyncio.run(scene(f"{origin}/mcp"))
@@ -179,7 +182,7 @@ def test_an_undo_gets_the_headers_of_its_arguments_from_a_server_without_session
 
     async def scene(url: str) -> list[str]:
         async with session_with(url, None) as session:
-            await session.greet(None)
+            await session.perform_handshake(None)
             answers = await asyncio.gather(*(session.call_tool("drop", {"region": one}) for one in ("eu", "zürich")))
         return [one.result["content"][0]["text"] for one in answers]
 
@@ -194,8 +197,8 @@ def test_a_client_that_falls_back_to_a_session_leaves_no_version_on_our_requests
 
     async def scene() -> dict:
         session = Session(Silent(), PassThrough(), None)
-        await session.from_client(to_line({"id": 1, "method": "server/discover", "params": {"_meta": ERA}}))
-        await session.from_client(to_line({"id": 2, "method": "initialize", "params": {}}))
+        await session.handle_client_line(to_line({"id": 1, "method": "server/discover", "params": {"_meta": ERA}}))
+        await session.handle_client_line(to_line({"id": 2, "method": "initialize", "params": {}}))
         return session.sender_meta
 
     assert asyncio.run(scene()) == {}

@@ -11,12 +11,12 @@ from epochfence.mcp_proxy.fence import (
 )
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,
-    failure_of_undo,
+    build_request_values,
+    build_undo_request,
+    get_undo_error,
     is_restored,
-    undo_request,
-    values_of_request,
 )
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.messages import ServerResponse
 from tests.support.mcp_peers.fenced_store import WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import (
@@ -58,14 +58,14 @@ def values(before=None, result=None, **arguments):
     ],
 )
 def test_an_undo_is_sent_only_if_it_is_known_to_be_safe(table, safe, unsafe, why):
-    assert undo_request(ToolConfig(**table), safe).tool == table.get("undo", "delete")
+    assert build_undo_request(ToolConfig(**table), safe).tool == table.get("undo", "delete")
     with pytest.raises(NeedsPersonError, match=why):
-        undo_request(ToolConfig(**table), unsafe)
+        build_undo_request(ToolConfig(**table), unsafe)
 
 
 def test_an_undo_is_sent_if_one_of_two_lists_is_not_empty():
     tool = ToolConfig(undo="delete", undo_arguments={"a": "$.result.a", "b": "$.result.b"})
-    assert undo_request(tool, {"result": {"a": [], "b": [1]}}) == ("delete", {"a": [], "b": [1]})
+    assert build_undo_request(tool, {"result": {"a": [], "b": [1]}}) == ("delete", {"a": [], "b": [1]})
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_an_undo_is_sent_if_one_of_two_lists_is_not_empty():
 )
 def test_only_the_metadata_that_an_undo_needs_is_stored(path, stored):
     tool = ToolConfig(undo="delete", undo_arguments={"id": path}, before="get", before_arguments={"t": "$.meta.token"})
-    assert values_of_request(tool, {}, {"id": 1, "token": 2}).get("meta") == stored
+    assert build_request_values(tool, {}, {"id": 1, "token": 2}).get("meta") == stored
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_only_the_metadata_that_an_undo_needs_is_stored(path, stored):
 )
 def test_the_config_says_which_answers_of_an_undo_are_failures(answer, failure):
     tool = ToolConfig(**REMOVE, absent="gone", undo_failed="kept")
-    assert failure_of_undo(tool, ServerAnswer(answer, b"")) == failure
+    assert get_undo_error(tool, ServerResponse(answer, b"")) == failure
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_the_config_says_which_answers_of_an_undo_are_failures(answer, failure):
     ],
 )
 def test_a_read_after_the_undo_counts_only_if_it_can_show_the_old_state(table, old, reading, verdict):
-    assert is_restored(ToolConfig(**table, **ABSENT), values(old), ServerAnswer(reading, b"")) is verdict
+    assert is_restored(ToolConfig(**table, **ABSENT), values(old), ServerResponse(reading, b"")) is verdict
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ async def test_a_short_old_value_is_compared_with_that_of_a_made_up_name_and_res
 def test_calls_share_a_target_only_if_their_undos_meet_in_one_account():
     def target(table, key, account="ada", value="v"):
         body = {"arguments": {"key": key, "value": value}, "account": account}
-        return core_terms.target_of("put", ToolConfig(**table), body)
+        return core_terms.compute_target("put", ToolConfig(**table), body)
 
     for table in (
         REMOVE,

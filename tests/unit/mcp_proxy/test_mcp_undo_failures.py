@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from epochfence.errors import ClusterError, EpochfenceError
-from epochfence.mcp_proxy.fence.bodies import Bodies
-from epochfence.mcp_proxy.fence.owed_calls import owed_in
+from epochfence.mcp_proxy.fence.bodies import BodyStore
+from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.transport.session import Account, ServerGoneError
 from epochfence.protocol.vocabulary import Status
@@ -116,7 +116,7 @@ async def test_an_undo_without_a_client_is_escalated_after_15_minutes_and_runs_w
     await proxy.start(DELETE)
     await asyncio.sleep(901 - 2 - now_s())
     assert (proxy.open_calls, proxy.fence.is_idle) == ([Status.COMPENSATING], True)
-    assert [call.waits for call in owed_in(proxy.files)] == ["start the client"]
+    assert [call.waits for call in read_outstanding_calls(proxy.files)] == ["start the client"]
     failures = len(proxy.cluster.decisions())
     await asyncio.sleep(10)
     assert len(proxy.cluster.decisions()) > failures
@@ -148,7 +148,7 @@ async def test_a_waiting_undo_ends_when_an_operator_keeps_the_call(proxy):
     await OnCall(proxy.cluster, bool, print).resolve(proxy.first_call_id)
     proxy.start_error = None
     await asyncio.sleep(30)
-    assert (proxy.store, owed_in(proxy.files), proxy.fence.is_idle) == ({"k": "v"}, [], True)
+    assert (proxy.store, read_outstanding_calls(proxy.files), proxy.fence.is_idle) == ({"k": "v"}, [], True)
 
 
 @with_proxy
@@ -195,7 +195,7 @@ async def test_a_corrected_config_undoes_an_open_call(proxy):
     proxy.tools["remove"] = answers(text("Unknown tool: remove", isError=True))
     await (await proxy.start(DELETE.replace("delete", "remove"))).call("put", **LATE_WRITE)
     await asyncio.sleep(10)
-    proxy.fence.take(proxy.config(DELETE))
+    proxy.fence.apply_config(proxy.config(DELETE))
     await asyncio.sleep(30)
     assert (proxy.store, proxy.open_calls) == ({}, [])
 
@@ -360,7 +360,7 @@ async def test_an_undo_is_promised_while_the_answer_that_it_needs_can_still_come
 async def test_a_call_that_fails_before_it_is_sent_is_not_undone(proxy):
     proxy.store["k"] = "of another call"
     client = await proxy.start(DELETE + LOOKUP)
-    proxy.patch(Bodies, "note_call", raises(ClusterError("no thread")))
+    proxy.patch(BodyStore, "add_references", raises(ClusterError("no thread")))
     assert "Nothing was done" in await client.call("put", **WRITE)
     await asyncio.sleep(15)
     assert (proxy.requests, proxy.open_calls) == ([], [])

@@ -9,8 +9,8 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import (
     undo_sessions,
 )
-from epochfence.mcp_proxy.fence.undo_sessions import NoClientError, UndoSessions
-from epochfence.mcp_proxy.transport.servers import Greeting
+from epochfence.mcp_proxy.fence.undo_sessions import NoClientError, UndoSessionPool
+from epochfence.mcp_proxy.transport.servers import Handshake
 from epochfence.mcp_proxy.transport.session import Account, PassThrough, Session
 from tests.support.mcp_peers.proxy_harness import (
     SIGN_IN,
@@ -23,7 +23,7 @@ from tests.support.mcp_peers.proxy_harness import (
 CONFIG = ServerConfig(name="store", command=["store"])
 
 
-class Pool(UndoSessions):
+class Pool(UndoSessionPool):
     """Lists the servers that it has started."""
 
     def __init__(self, proxy):
@@ -35,12 +35,14 @@ class Pool(UndoSessions):
             server.token = greeting.environment["TOKEN"]
             return server
 
-        proxy.patch(undo_sessions, "server_of", server_of)
+        proxy.patch(undo_sessions, "create_server", server_of)
 
     def connect(self, name, token=None, config=CONFIG, user="", **account):
         session = Session(None, PassThrough(), None)
         session.account = Account(name, name, **account)
-        self.meet(config, name, Greeting({"TOKEN": token or name}, ".", errors=object(), user=user), session)
+        self.register_client(
+            config, name, Handshake({"TOKEN": token or name}, ".", stderr=object(), user=user), session
+        )
 
     @property
     def running(self):
@@ -53,9 +55,9 @@ async def test_each_account_gets_one_server_and_closing_ends_them_all(proxy):
     for _ in range(2):
         pool.connect("ada")
         pool.connect("bob")
-        await asyncio.gather(*map(pool.session_for, ["ada", "ada", "bob"]))
+        await asyncio.gather(*map(pool.get_session, ["ada", "ada", "bob"]))
     with pytest.raises(NoClientError):
-        await pool.session_for("eve")
+        await pool.get_session("eve")
     assert pool.running == ["ada", "bob"]
     await pool.close()
     assert pool.running == []
@@ -66,22 +68,22 @@ async def test_a_server_ends_two_minutes_after_its_last_use(proxy):
     pool = Pool(proxy)
     pool.connect("ada")
     for _ in range(2):
-        await pool.session_for("ada")
+        await pool.get_session("ada")
         await asyncio.sleep(119.9)
         assert (pool.running, len(pool.started)) == (["ada"], 1)
     await asyncio.sleep(0.2)
     assert pool.running == []
-    assert (await pool.session_for("ada")).is_alive
+    assert (await pool.get_session("ada")).is_alive
 
 
 @with_proxy
 async def test_a_server_that_is_slow_to_end_is_not_used_again(proxy):
     pool = Pool(proxy)
     pool.connect("ada")
-    first = await pool.session_for("ada")
+    first = await pool.get_session("ada")
     pool.started[0].close = hangs
     await asyncio.sleep(121)
-    assert await pool.session_for("ada") is not first
+    assert await pool.get_session("ada") is not first
 
 
 @pytest.mark.parametrize("change", ["token", "config", "crash"])
@@ -89,7 +91,7 @@ async def test_a_server_that_is_slow_to_end_is_not_used_again(proxy):
 async def test_an_outdated_server_is_replaced_and_its_end_leaves_the_new_one(proxy, change):
     pool = Pool(proxy)
     pool.connect("ada")
-    first = await pool.session_for("ada")
+    first = await pool.get_session("ada")
     if change == "token":
         pool.connect("ada", token="new")
     elif change == "config":
@@ -97,9 +99,9 @@ async def test_an_outdated_server_is_replaced_and_its_end_leaves_the_new_one(pro
     else:
         await first.close()
     await asyncio.sleep(100)
-    second = await pool.session_for("ada")
+    second = await pool.get_session("ada")
     await asyncio.sleep(100)
-    assert await pool.session_for("ada") is second is not first
+    assert await pool.get_session("ada") is second is not first
     assert pool.running == ["new" if change == "token" else "ada"]
 
 
@@ -120,23 +122,23 @@ async def test_a_server_without_a_handshake_in_a_minute_is_ended_and_the_next_un
     pool.connect("ada")
     proxy.tools["initialize"] = initialize
     with pytest.raises(error):
-        await asyncio.wait_for(pool.session_for("ada"), patience_s)
+        await asyncio.wait_for(pool.get_session("ada"), patience_s)
     assert pool.running == []
     proxy.tools["initialize"] = answers({"result": {}}, 59.9)
-    await pool.session_for("ada")
+    await pool.get_session("ada")
     assert pool.running == ["ada"]
 
 
 @with_proxy
 async def test_a_call_without_an_account_is_undone_only_while_there_is_one_account(proxy):
     pool = Pool(proxy)
-    pool.connect("ada", process="window", released="of 0.4")
+    pool.connect("ada", full_environment="window", legacy_environment="of 0.4")
     for name in (None, "window", "of 0.4"):
-        await pool.session_for(name)
+        await pool.get_session(name)
     assert set(pool.running) == {"ada"}
     pool.connect("bob")
     with pytest.raises(NoClientError):
-        await pool.session_for(None)
+        await pool.get_session(None)
 
 
 @with_proxy
@@ -144,8 +146,8 @@ async def test_with_one_declared_account_the_newest_client_serves_unless_it_has_
     pool, config = Pool(proxy), CONFIG.model_copy(update={"account": []})
     for name, user in [("new", ""), ("old", ""), ("new", ""), ("bob", "bob")]:
         pool.connect(name, config=config, user=user)
-    await pool.session_for("gone")
-    await pool.session_for("bob")
+    await pool.get_session("gone")
+    await pool.get_session("bob")
     assert pool.running == ["new", "bob"]
 
 
@@ -153,8 +155,8 @@ async def test_with_one_declared_account_the_newest_client_serves_unless_it_has_
 async def test_only_the_newest_10_000_accounts_are_remembered(proxy):
     pool, session = Pool(proxy), Session(None, PassThrough(), None)
     for number in range(10_001):
-        pool.meet(CONFIG, str(number), Greeting({"TOKEN": str(number)}, "."), session)
+        pool.register_client(CONFIG, str(number), Handshake({"TOKEN": str(number)}, "."), session)
     with pytest.raises(NoClientError):
-        await pool.session_for("0")
-    await pool.session_for("1")
+        await pool.get_session("0")
+    await pool.get_session("1")
     assert pool.running == ["1"]

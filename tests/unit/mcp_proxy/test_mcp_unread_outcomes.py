@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.mcp_proxy.transport.client_presence import stream_notice
+from epochfence.mcp_proxy.transport.client_presence import build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers.fenced_store import DELETE, LOST
@@ -118,8 +118,8 @@ async def test_a_note_waits_for_an_answer_that_can_carry_it(proxy, answer):
 async def test_a_note_in_a_broken_stream_is_sent_again_unless_that_stream_is_resumed(proxy, resumed, notes_left):
     client = await miss_an_answer(proxy)
     await notes(client)
-    await client.session.from_client(to_line(stream_notice(1, is_open=False)))
-    await client.session.from_client(to_line(stream_notice(resumed, is_open=True)))
+    await client.session.handle_client_line(to_line(build_stream_notification(1, is_open=False)))
+    await client.session.handle_client_line(to_line(build_stream_notification(resumed, is_open=True)))
     await asyncio.sleep(2)
     assert len(await notes(client)) == notes_left
 
@@ -333,7 +333,7 @@ async def test_a_note_in_a_resumed_stream_is_unread_until_the_reply_ends(proxy):
     client = await miss_an_answer(proxy)
     await notes(client)
     for is_open in (False, True):
-        await client.session.from_client(to_line(stream_notice(1, is_open=is_open)))
+        await client.session.handle_client_line(to_line(build_stream_notification(1, is_open=is_open)))
     assert (await client.call("put", **SLOW), proxy.requests.count("put")) == ("done", 1)
 
 
@@ -341,8 +341,8 @@ async def test_a_note_in_a_resumed_stream_is_unread_until_the_reply_ends(proxy):
 async def test_another_clients_stream_or_death_says_nothing_about_a_note(proxy):
     client, other = await miss_an_answer(proxy), proxy.client()
     await notes(client)
-    await client.session.from_client(to_line(stream_notice(1, is_open=False)))
-    await other.session.from_client(to_line(stream_notice(1, is_open=True)))
+    await client.session.handle_client_line(to_line(build_stream_notification(1, is_open=False)))
+    await other.session.handle_client_line(to_line(build_stream_notification(1, is_open=True)))
     assert len(await notes(client)) == 1
     await other.begin("get", key="k", after_s=5)
     other.die()

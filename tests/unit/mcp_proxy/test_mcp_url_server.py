@@ -163,7 +163,7 @@ def test_a_server_that_begins_no_second_session_is_asked_again_by_the_next_call(
     monkeypatch: pytest.MonkeyPatch, greets: str
 ) -> None:
     if greets == "never":
-        monkeypatch.setattr(module, "_GREETING_S", 0.5)
+        monkeypatch.setattr(module, "_INITIALIZE_TIMEOUT_S", 0.5)
 
     async def scene() -> None:
         async with greeted() as (server, client):

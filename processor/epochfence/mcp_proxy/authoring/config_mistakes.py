@@ -9,15 +9,26 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
 
-from epochfence.mcp_proxy.authoring.undo_guessing import expiry_in
+from epochfence.mcp_proxy.authoring.undo_guessing import find_expiry_name
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, parts_of, paths_in, steps_of, uses
+from epochfence.mcp_proxy.json_paths import (
+    EACH,
+    MAKE,
+    is_optional,
+    is_path,
+    iter_nodes,
+    iter_paths,
+    parse_path,
+    uses_root,
+)
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
-_LIKE_A_PATH = re.compile(r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$")
-_IN_AN_ANSWER = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
-_PATTERNS = (
+_MALFORMED_PATH = re.compile(
+    r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
+)
+_RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
+_PATTERN_KEYS = (
     "absent",
     "before_absent",
     "doubtful",
@@ -29,52 +40,54 @@ _PATTERNS = (
 )
 
 
-def in_itself(table: ToolConfig) -> Iterator[str]:
+def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
     """Yield the warnings that need no server: malformed paths and slow patterns."""
     for template in table.templates:
-        for value in parts_of(template):
-            if isinstance(value, str) and not is_path(value) and _LIKE_A_PATH.search(value):
+        for value in iter_nodes(template):
+            if isinstance(value, str) and not is_path(value) and _MALFORMED_PATH.search(value):
                 yield f"{value!r} is sent as this very text. A path is a whole value, and begins with `$.`"
-        yield from (why for path in paths_in(template) if (why := _never_has_a_value(path)))
-        if _has_a_loose_item(template):
+        yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
+        if _has_unbound_item(template):
             yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
-    for key in _PATTERNS:
+    for key in _PATTERN_KEYS:
         if (pattern := getattr(table, key)) is not None and is_slow(pattern):
             yield f"`{key}` is too slow on ordinary texts, and is stopped. Remove the repetition inside a repetition"
 
 
-def _never_has_a_value(path: str) -> str | None:
+def _check_result_path(path: str) -> str | None:
     """Return a warning if a `$.result` or `$.before` path cannot match any MCP result."""
-    root, *steps = steps_of(path)
-    if root not in ("result", "before") or not steps:
+    root, *segments = parse_path(path)
+    if root not in ("result", "before") or not segments:
         return None
-    if steps[0] not in _IN_AN_ANSWER:
-        return f"{path}: an answer has no {steps[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
-    if steps[0] == "content":
-        if len(steps) > 1 and steps[1] != "*" and not steps[1].isdigit():
+    if segments[0] not in _RESULT_FIELDS:
+        return f"{path}: an answer has no {segments[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
+    if segments[0] == "content":
+        if len(segments) > 1 and segments[1] != "*" and not segments[1].isdigit():
             return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
         # Skip `content[i]`.
-        steps = steps[2:]
-    if len(steps) > 1 and steps[0] == "text":
+        segments = segments[2:]
+    if len(segments) > 1 and segments[0] == "text":
         return f"{path}: a text has no parts. $.{root}.json parses it"
     return None
 
 
-def _has_a_loose_item(template: Any) -> bool:
+def _has_unbound_item(template: Any) -> bool:
     """Whether a template uses `$.item` outside of the `$make` of an `$each`, where it has no value."""
     if isinstance(template, dict):
-        return _has_a_loose_item(template[EACH] if EACH in template else list(template.values()))
+        return _has_unbound_item(template[EACH] if EACH in template else list(template.values()))
     if isinstance(template, list):
-        return any(map(_has_a_loose_item, template))
-    return uses(template, "item")
+        return any(map(_has_unbound_item, template))
+    return uses_root(template, "item")
 
 
-def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
     """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
-        alike = get_close_matches(name, tools, n=1)
-        yield "the server has no such tool, so this table fences nothing" + (f". It has {alike[0]!r}" if alike else "")
+        close_matches = get_close_matches(name, tools, n=1)
+        yield "the server has no such tool, so this table fences nothing" + (
+            f". It has {close_matches[0]!r}" if close_matches else ""
+        )
         return
     for argument in table.unlogged or ():
         if tool.parameters and argument not in tool.parameters:
@@ -83,27 +96,27 @@ def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool
         if called_tool not in tools:
             yield f"`{key}`: the server has no tool {called_tool!r}"
         else:
-            yield from (f"`{key}_arguments`: {why}" for why in _wrong_arguments(tools[called_tool], arguments))
-    for key, option in dropped_options(tool, table, tools):
+            yield from (f"`{key}_arguments`: {warning}" for warning in _check_arguments(tools[called_tool], arguments))
+    for key, option in find_dropped_options(tool, table, tools):
         yield f'`{key}_arguments`: {option!r} of the call is not passed on. Add {option} = "$.arguments.{option}?"'
-    expiry = expiry_in(tools)
+    expiry = find_expiry_name(tools)
     if expiry and expiry not in table.undo_arguments and is_write_back(name, table.undo, table.undo_arguments):
         yield f"the server has {expiry!r}, and the undo writes an old value back without its expiry"
-    for path in dict.fromkeys(paths_in(table.templates)):
-        reader = tools.get(table.before or "")
-        if why := _not_in_the_schema(path, tool, reader):
-            yield why
-    for path in dict.fromkeys(paths_in([arguments for _, arguments in table.calls.values()])):
-        if _may_be_left_out(path, tool) and table.undo_covers is None:
+    for path in dict.fromkeys(iter_paths(table.templates)):
+        before_tool = tools.get(table.before or "")
+        if warning := _check_path_in_schema(path, tool, before_tool):
+            yield warning
+    for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.calls.values()])):
+        if _requires_optional_argument(path, tool) and table.undo_covers is None:
             yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
 
 
 def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:
     """Whether the undo calls the same tool again with the old value."""
-    return undo == name and uses(undo_arguments, "before")
+    return undo == name and uses_root(undo_arguments, "before")
 
 
-def lost_by_write_back(
+def find_unrestored_option(
     tool: ListedTool, undo_arguments: Mapping[str, Any], tools: Mapping[str, ListedTool]
 ) -> str | None:
     """Return an option, such as an expiry, that writing the old value back would lose, or None.
@@ -113,72 +126,78 @@ def lost_by_write_back(
     for name, schema in tool.parameters.items():
         if name not in undo_arguments and schema.get("type") != "boolean":
             return name
-    expiry = expiry_in(tools)
+    expiry = find_expiry_name(tools)
     return None if expiry in undo_arguments else expiry
 
 
-def _wrong_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
+def _check_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each unknown or missing argument."""
     if tool.parameters:
         yield from (f"{tool.name} takes no {name!r}" for name in arguments if name not in tool.parameters)
-    if tool.takes.get("required"):
+    if tool.input_schema.get("required"):
         yield from (f"{tool.name} needs {name!r}" for name in tool.required if name not in arguments)
 
 
-def dropped_options(tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[tuple[str, str]]:
+def find_dropped_options(
+    tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]
+) -> Iterator[tuple[str, str]]:
     """Yield (config key, parameter) for each optional parameter that is not forwarded, such as ("undo", "branch").
 
     Requests built from a result are skipped, because the result already identifies the object.
     """
     for key, (called_tool, arguments) in table.calls.items():
-        is_from_an_answer = uses(arguments, "result") or uses(arguments, "before")
-        if called_tool not in tools or called_tool == tool.name or is_from_an_answer:
+        uses_response = uses_root(arguments, "result") or uses_root(arguments, "before")
+        if called_tool not in tools or called_tool == tool.name or uses_response:
             continue
-        for option in tool.options_shared_with(tools[called_tool]):
+        for option in tool.find_shared_options(tools[called_tool]):
             if option not in arguments:
                 yield key, option
 
 
-def _may_be_left_out(path: str, tool: ListedTool) -> bool:
+def _requires_optional_argument(path: str, tool: ListedTool) -> bool:
     """Whether a path refers to an optional argument without being marked optional by a trailing `?`."""
-    root, *steps = steps_of(path)
-    is_argument = root == "arguments" and steps and steps[0] in tool.parameters
-    return bool(is_argument) and steps[0] not in tool.required and not is_optional(path)
+    root, *segments = parse_path(path)
+    is_argument = root == "arguments" and segments and segments[0] in tool.parameters
+    return bool(is_argument) and segments[0] not in tool.required and not is_optional(path)
 
 
-def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -> str | None:
+def _check_path_in_schema(path: str, tool: ListedTool, before_tool: ListedTool | None) -> str | None:
     """Return a warning if the path names a field that the input or output schema rules out."""
-    root, *steps = steps_of(path)
-    schema = {"arguments": tool.takes, "result": tool.gives, "before": reader.gives if reader else None}.get(root)
+    root, *segments = parse_path(path)
+    schema = {
+        "arguments": tool.input_schema,
+        "result": tool.output_schema,
+        "before": before_tool.output_schema if before_tool else None,
+    }.get(root)
     if root != "arguments":
-        if steps[:1] != ["structuredContent"]:
+        if segments[:1] != ["structuredContent"]:
             return None
-        steps = steps[1:]
-    where = {"arguments": "the tool's arguments", "result": "the tool's answer"}.get(root, "the answer of `before`")
-    for name in steps:
+        segments = segments[1:]
+    location = {"arguments": "the tool's arguments", "result": "the tool's answer"}.get(root, "the answer of `before`")
+    for name in segments:
         if not isinstance(schema, dict):
             return None
         is_item = name == "*" or name.isdigit()
-        kind = schema.get("type")
-        if kind == "array" and is_item:
+        schema_type = schema.get("type")
+        if schema_type == "array" and is_item:
             schema = schema.get("items")
-        elif kind in ("array", "string", "integer", "number", "boolean") or (
+        elif schema_type in ("array", "string", "integer", "number", "boolean") or (
             schema.get("properties") and name not in schema["properties"]
         ):
-            return f"{path}: there is no {name!r} in {where}"
+            return f"{path}: there is no {name!r} in {location}"
         else:
             schema = schema.get("properties", {}).get(name)
     return None
 
 
-def risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
+def find_risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
     """Yield warnings about a valid undo that is unnecessary, or could remove more than the call's own effect."""
     if tool.is_read_only:
         yield "the server says that it only reads, so there is nothing to undo"
-    if table.undo not in (None, tool.name) and tool.makes_something and not table.needs_result and not table.before:
+    if table.undo not in (None, tool.name) and tool.has_create_verb and not table.needs_result and not table.before:
         yield (
             f"{table.undo} is called with $.arguments alone, so it also removes what existed before the call. "
             "Use values from $.result, or `before` with `undo_new`"
         )
-    if uses(table.undo_arguments, "before") and table.before_absent is None:
+    if uses_root(table.undo_arguments, "before") and table.before_absent is None:
         yield "the undo overwrites what others write after the call"

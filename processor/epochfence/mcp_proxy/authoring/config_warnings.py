@@ -19,45 +19,49 @@ log = Log()
 class ConfigWarnings:
     """Reports each config mistake once to one client."""
 
-    def __init__(self, path: Path, config: Config, files: DaemonFiles, say: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, config: Config, files: DaemonFiles, write_stderr: Callable[[str], None]) -> None:
         self._path = path
         self._config = config
         self._files = files
-        self._say = say
-        self._told: set[str] = set()
+        self._write_stderr = write_stderr
+        self._reported: set[str] = set()
 
-    def at_the_start(self) -> None:
-        for name, table in self._config.tools.items():
-            self._tell(name, config_mistakes.in_itself(table))
-            if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
-                self._tell_once_of_a_guess(name, table)
+    def report_static_mistakes(self) -> None:
+        for tool_name, tool_config in self._config.tools.items():
+            self._report(tool_name, config_mistakes.find_static_mistakes(tool_config))
+            if may_be_legacy_guess(tool_config) and not proofs.is_proven(
+                self._path, self._config.server, tool_name, tool_config
+            ):
+                self._report_legacy_guess_once(tool_name, tool_config)
 
-    def compare_with(self, tools: Mapping[str, ListedTool]) -> None:
-        for name, table in self._config.tools.items():
-            self._tell(name, config_mistakes.with_the_server(name, table, tools))
+    def report_server_mismatches(self, tools: Mapping[str, ListedTool]) -> None:
+        for tool_name, tool_config in self._config.tools.items():
+            self._report(tool_name, config_mistakes.find_server_mismatches(tool_name, tool_config, tools))
 
-    def of_a_call(self, warning: str) -> None:
+    def report_possible_duplicate(self, warning: str) -> None:
         log.warning("a call may take effect twice", doubt=printable(warning))
-        self._say(f"epochfence: {printable(warning)}\n")
+        self._write_stderr(f"epochfence: {printable(warning)}\n")
 
-    def forget_client(self) -> None:
+    def detach_client(self) -> None:
         """Stop writing to the client's stderr, which is about to be closed."""
-        self._say = lambda _: None
+        self._write_stderr = lambda _: None
 
-    def _tell_once_of_a_guess(self, name: str, table: ToolConfig) -> None:
+    def _report_legacy_guess_once(self, tool_name: str, tool_config: ToolConfig) -> None:
         """Warn that an older release may have guessed this undo. A marker file limits this to the first client."""
-        mark = self._files.warned / hashlib.sha256(repr((name, table.calls)).encode()).hexdigest()[:16]
-        if mark.exists():
+        marker_file = (
+            self._files.warning_markers / hashlib.sha256(repr((tool_name, tool_config.calls)).encode()).hexdigest()[:16]
+        )
+        if marker_file.exists():
             return
         with suppress(OSError):
-            mark.parent.mkdir(exist_ok=True)
-            mark.touch()
-        guess = f"{table.undo} is called with arguments that may be a guess of an older `check`"
-        self._tell(name, [f"{guess}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
+            marker_file.parent.mkdir(exist_ok=True)
+            marker_file.touch()
+        message = f"{tool_config.undo} is called with arguments that may be a guess of an older `check`"
+        self._report(tool_name, [f"{message}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
-    def _tell(self, name: str, warnings: Iterable[str]) -> None:
-        for line in (printable(f"[tools.{name}]: {warning}") for warning in warnings):
-            if line not in self._told:
-                self._told.add(line)
+    def _report(self, tool_name: str, warnings: Iterable[str]) -> None:
+        for line in (printable(f"[tools.{tool_name}]: {warning}") for warning in warnings):
+            if line not in self._reported:
+                self._reported.add(line)
                 log.warning("the config may have a mistake", mistake=line)
-                self._say(f"epochfence: {self._path} {line}\n")
+                self._write_stderr(f"epochfence: {self._path} {line}\n")

@@ -15,118 +15,122 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.generated_config import server_table
+from epochfence.mcp_proxy.authoring.generated_config import format_server_table
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
-from epochfence.mcp_proxy.config import config_of
-from epochfence.mcp_proxy.json_paths import is_optional, paths_in, steps_of, uses
+from epochfence.mcp_proxy.config import parse_config
+from epochfence.mcp_proxy.json_paths import is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.files import replace_file
 from epochfence.text.toml_text import as_key, key_lines
 
-Table = dict[str, Any]
+ToolTable = dict[str, Any]
 """The contents of a `[tools.NAME]` table."""
 
-_SHORTEST_S = 10
-FINISH = 'in_doubt = "finish"  # until an undo is proven'
+_MIN_TIMEOUT_S = 10
+FINISH_LINE = 'in_doubt = "finish"  # until an undo is proven'
 """Added to new tables without an undo. Removed once the table has one, unless the user edited the line."""
-_OTHER_TOOLS = 'other_tools = "finish"  # a tool without a table passes through only if it certainly reads'
+_OTHER_TOOLS_LINE = 'other_tools = "finish"  # a tool without a table passes through only if it certainly reads'
 """Matches the behavior without a config: ambiguous tools such as `open_ticket`, and tools added later, are fenced."""
-_NO_UNDO = "# No undo is known."
-_GUESS = "# A guess, and not active. Try it with a thing that you can spare:"
-_EARLIER_COMMENTS = (
+_NO_UNDO_COMMENT = "# No undo is known."
+_GUESS_COMMENT = "# A guess, and not active. Try it with a thing that you can spare:"
+_LEGACY_COMMENTS = (
     "# No undo is known: if a call is given up, a person is asked.",
     "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:",
 )
-_DOUBTFUL = (
+_DOUBTFUL_COMMENT = (
     "# An error other than a timeout counts as a call without an effect. If the server passes on lost requests, add:\n"
     '# doubtful = "(?i)fetch failed|bad gateway"'
 )
-_OBSERVE = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
-_OUR_COMMENT = re.compile(
-    "|".join(map(re.escape, (_NO_UNDO, _GUESS, _OBSERVE, *_EARLIER_COMMENTS)))
+_OBSERVE_COMMENT = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
+_GENERATED_COMMENT = re.compile(
+    "|".join(map(re.escape, (_NO_UNDO_COMMENT, _GUESS_COMMENT, _OBSERVE_COMMENT, *_LEGACY_COMMENTS)))
     + r"|#   epochfence mcp probe .*|# (before|undo|needs_answer)\w* = .*|# \S+ may undo it, but the server does .*"
 )
 
 
-def first_lines(path: Path, command: list[str]) -> str:
+def format_new_config(path: Path, command: list[str]) -> str:
     """Return the `[server]` table for a command line or URL."""
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
-    return "\n".join([*server_table(name, command), _OTHER_TOOLS, _DOUBTFUL, ""])
+    return "\n".join([*format_server_table(name, command), _OTHER_TOOLS_LINE, _DOUBTFUL_COMMENT, ""])
 
 
-def header(name: str) -> str:
+def format_header(name: str) -> str:
     return f"[tools.{as_key(name)}]"
 
 
-def deadline_lines(tool: ListedTool) -> list[str]:
+def format_timeout_lines(tool: ListedTool) -> list[str]:
     """Suggest a timeout of ten times the slowest observed call, if any were observed."""
-    slowest_s = tool.seen.slowest_s
-    line = f"timeout_s = {max(_SHORTEST_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
-    return [line] if tool.seen.calls else []
+    slowest_s = tool.observed.slowest_s
+    line = f"timeout_s = {max(_MIN_TIMEOUT_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
+    return [line] if tool.observed.calls else []
 
 
-def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:
+def format_guess_comment(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:
     if guess is None:
-        return [_NO_UNDO]
+        return [_NO_UNDO_COMMENT]
     if guess.arguments is None:
-        doubt = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
-        return [f"# {doubt}.", _OBSERVE]
+        hint = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
+        return [f"# {hint}.", _OBSERVE_COMMENT]
     needed_by_undo = [
-        steps_of(source)[1]
-        for source in paths_in(guess.arguments)
-        if uses(source, "arguments") and not is_optional(source)
+        parse_path(source)[1]
+        for source in iter_paths(guess.arguments)
+        if uses_root(source, "arguments") and not is_optional(source)
     ]
-    example = {name: _example(tool.parameters[name]) for name in (*tool.required, *needed_by_undo)}
+    example = {name: _make_example_value(tool.parameters[name]) for name in (*tool.required, *needed_by_undo)}
     command = shlex.join(["epochfence", "mcp", "probe", str(path), tool.name, json.dumps(example), "--apply"])
     return [
-        _GUESS,
+        _GUESS_COMMENT,
         "#   " + re.sub(r"[\x00-\x1f\x7f]", "?", command),
         *(f"# {line}" for line in key_lines(guess.as_table())),
     ]
 
 
-def _example(schema: Mapping[str, Any]) -> Any:
+def _make_example_value(schema: Mapping[str, Any]) -> Any:
     if isinstance(schema.get("enum"), list) and schema["enum"]:
         return schema["enum"][0]
     examples = {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}
     return examples.get(str(schema.get("type")), "probe")
 
 
-def is_untouched(text: str, name: str) -> bool:
+def has_generated_comment(config_text: str, name: str) -> bool:
     """Whether the tool's table still has a comment from `check`. Users opt out of suggestions by deleting it."""
-    lines = text.splitlines()
-    return any(_OUR_COMMENT.fullmatch(lines[index]) for index in _lines_of_table(lines, name))
+    lines = config_text.splitlines()
+    return any(_GENERATED_COMMENT.fullmatch(lines[index]) for index in _find_table_range(lines, name))
 
 
-def _lines_of_table(lines: list[str], name: str) -> range:
+def _find_table_range(lines: list[str], name: str) -> range:
     """Return the line indexes of the body of `[tools.NAME]`, or `range(0)` if there is no such table."""
     for start, line in enumerate(lines, 1):
         with suppress(tomllib.TOMLDecodeError):
             if line.lstrip().startswith("[") and tomllib.loads(line) == {"tools": {name: {}}}:
-                ends = (index for index in range(start, len(lines)) if lines[index].lstrip().startswith("["))
-                return range(start, next(ends, len(lines)))
+                next_headers = (index for index in range(start, len(lines)) if lines[index].lstrip().startswith("["))
+                return range(start, next(next_headers, len(lines)))
     return range(0)
 
 
-def with_lines(text: str, name: str, new_lines: list[str], *, keep_comment: bool, has_undo: bool) -> str:
+def insert_into_table(config_text: str, name: str, new_lines: list[str], *, keep_comment: bool, has_undo: bool) -> str:
     """Return the config with `new_lines` at the top of the tool's table. Raises UsageError if the table is missing.
 
     Generated comments are removed unless `keep_comment` is set, and `FINISH_LINE` is removed if `has_undo` is set.
     """
-    lines = text.splitlines()
-    table = _lines_of_table(lines, name)
-    if not table.start:
-        raise UsageError(f"the config has no line {header(name)}: add these keys yourself: {'; '.join(new_lines)}")
-    kept = [lines[index] for index in table if keep_comment or not _OUR_COMMENT.fullmatch(lines[index])]
+    lines = config_text.splitlines()
+    table_range = _find_table_range(lines, name)
+    if not table_range.start:
+        raise UsageError(
+            f"the config has no line {format_header(name)}: add these keys yourself: {'; '.join(new_lines)}"
+        )
+    existing_lines = [
+        lines[index] for index in table_range if keep_comment or not _GENERATED_COMMENT.fullmatch(lines[index])
+    ]
     if has_undo:
-        kept = [line for line in kept if line != FINISH]
-    return "\n".join([*lines[: table.start], *new_lines, *kept, *lines[table.stop :]]) + "\n"
+        existing_lines = [line for line in existing_lines if line != FINISH_LINE]
+    return "\n".join([*lines[: table_range.start], *new_lines, *existing_lines, *lines[table_range.stop :]]) + "\n"
 
 
-def write_config(path: Path, text: str) -> None:
+def write_config(path: Path, config_text: str) -> None:
     """Validate the config and write it atomically. Raises UsageError."""
-    config_of(text, path)
+    parse_config(config_text, path)
     try:
-        replace_file(path.resolve(), text)
+        replace_file(path.resolve(), config_text)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from None

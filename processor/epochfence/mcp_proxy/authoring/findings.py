@@ -20,20 +20,20 @@ _FIXES = {
 class ProbeRecorder:
     """Records the steps and check results of one probe."""
 
-    def __init__(self, tool: str, failure: type[Exception]) -> None:
+    def __init__(self, tool: str, failure_type: type[Exception]) -> None:
         self.results = ProbeResults(tool)
         self.steps: list[str] = []
-        self._failure = failure
-        self._recorded: Exception | None = None
+        self._failure_type = failure_type
+        self._last_recorded_error: Exception | None = None
 
     @contextmanager
     def checking(self, check: ProbeCheck) -> Iterator[None]:
         """Record the block's result. A `failure_type` error fails only the innermost check, and propagates."""
         try:
             yield
-        except self._failure as error:
-            if error is not self._recorded:
-                self._recorded = error
+        except self._failure_type as error:
+            if error is not self._last_recorded_error:
+                self._last_recorded_error = error
                 self.fail(check, str(error))
             raise
         self.results.add_pass(check)
@@ -42,10 +42,10 @@ class ProbeRecorder:
         """Record a finding with the steps so far."""
         self.results.add_finding(ProbeFinding(check, problem, tuple(self.steps), fix=_FIXES[check]))
 
-    def report(self, *, is_effect_seen: bool) -> ProbeReport:
+    def build_report(self, *, is_effect_observed: bool) -> ProbeReport:
         """Build the final report. Passes count only if a read tool observed the call's effect."""
         results = self.results
-        if is_effect_seen:
+        if is_effect_observed:
             results.add_pass(ProbeCheck.EFFECT)
         else:
             results.passed.clear()
@@ -56,6 +56,6 @@ class ProbeRecorder:
             results.add_skip(check, "only the probe of Python tools has this check")
         if not results.calls:
             results.left_behind = "nothing"
-        elif is_effect_seen and not results.findings:
+        elif is_effect_observed and not results.findings:
             results.left_behind = "nothing that the readings show"
         return ProbeReport(results)

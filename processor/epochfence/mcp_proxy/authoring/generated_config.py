@@ -13,32 +13,32 @@ from urllib.parse import urlsplit
 
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
-from epochfence.mcp_proxy.state_directory import written_configs_folder
+from epochfence.mcp_proxy.state_directory import get_generated_configs_directory
 from epochfence.system.files import replace_file
 from epochfence.text.toml_text import key_lines
 
-_STARTS_A_PROGRAM = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
-_OPTIONS_WITHOUT_A_VALUE = ("-y", "--yes", "-m", "-i", "--rm")
+_LAUNCHER = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
+_FLAGS = ("-y", "--yes", "-m", "-i", "--rm")
 """Options after which the next argument may be the server's name."""
-_NAME_CHARACTERS = 40
+_MAX_NAME_LENGTH = 40
 
 
 def is_url(command: list[str]) -> bool:
     return len(command) == 1 and command[0].startswith(("http://", "https://"))
 
 
-def server_table(name: str, command: list[str]) -> list[str]:
+def format_server_table(name: str, command: list[str]) -> list[str]:
     if is_url(command):
         return ["[server]", *key_lines({"name": name, "url": command[0]})]
     return ["[server]", *key_lines({"name": name, "command": command})]
 
 
-def write_config_for(command: list[str]) -> Path:
+def write_default_config(command: list[str]) -> Path:
     """Write the config if needed, export the command for the daemon, and return the path. Raises UsageError."""
-    name = f"{_name_in(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
-    path = written_configs_folder() / f"{name}.toml"
+    name = f"{_derive_server_name(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
+    path = get_generated_configs_directory() / f"{name}.toml"
     os.environ[SERVER_VARIABLE] = json.dumps({"url": command[0]} if is_url(command) else {"command": command})
-    text = "\n".join([*server_table(name, [MASK]), 'other_tools = "finish"', ""])
+    text = "\n".join([*format_server_table(name, [MASK]), 'other_tools = "finish"', ""])
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists() or path.read_bytes() != text.encode():
@@ -48,7 +48,7 @@ def write_config_for(command: list[str]) -> Path:
     return path
 
 
-def _name_in(command: list[str]) -> str:
+def _derive_server_name(command: list[str]) -> str:
     """Return a short name based on the host, package or program."""
     if is_url(command):
         try:
@@ -56,20 +56,20 @@ def _name_in(command: list[str]) -> str:
         except ValueError:
             raise UsageError("the URL has no valid host and port") from None
     else:
-        name = _program_in(command)
-    return re.sub(r"[^\w.-]+", "-", name, flags=re.ASCII).strip(".-")[:_NAME_CHARACTERS] or "server"
+        name = _find_program_name(command)
+    return re.sub(r"[^\w.-]+", "-", name, flags=re.ASCII).strip(".-")[:_MAX_NAME_LENGTH] or "server"
 
 
-def _program_in(command: list[str]) -> str:
+def _find_program_name(command: list[str]) -> str:
     """Return the server program without its directory, extension or version, or "" if there is none.
 
     For example, `npx -y @acme/files@1.2` gives "files".
     """
-    is_value_of_option = False
-    for word in command:
-        name = PurePath(word).name
-        is_option = word.startswith("-")
-        if not (is_value_of_option or is_option or "=" in word or _STARTS_A_PROGRAM.fullmatch(name)):
+    is_option_value = False
+    for argument in command:
+        name = PurePath(argument).name
+        is_option = argument.startswith("-")
+        if not (is_option_value or is_option or "=" in argument or _LAUNCHER.fullmatch(name)):
             return re.sub(r"(\.[cm]?[jt]s|\.py|@.*|:.*)$", "", name)
-        is_value_of_option = is_option and "=" not in word and word not in _OPTIONS_WITHOUT_A_VALUE
+        is_option_value = is_option and "=" not in argument and argument not in _FLAGS
     return ""

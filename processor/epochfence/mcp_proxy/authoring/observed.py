@@ -9,53 +9,53 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from epochfence.mcp_proxy.json_paths import json_in, step
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
-from epochfence.mcp_proxy.transport.tool_hints import NOTHING_SEEN, ObservedCalls
+from epochfence.mcp_proxy.json_paths import join_path, parse_result_json
+from epochfence.mcp_proxy.transport.messages import ServerResponse
+from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls
 from epochfence.system.files import replace_file
 
-_DEPTH = 4
-_MOST_PATHS = 60
+_MAX_DEPTH = 4
+_MAX_PATHS = 60
 
 
-def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> None:
+def record_observation(path: Path, tool: str, duration_s: float, response: ServerResponse) -> None:
     """Merge a successful call's duration and result paths into the file."""
-    if not answer.result or answer.result.get("isError"):
+    if not response.result or response.result.get("isError"):
         return
-    tools = seen_in(path)
-    earlier = tools.get(tool, NOTHING_SEEN)
-    value_paths = dict.fromkeys((*earlier.answers, *_value_paths(answer.result)))
-    slowest_s = max(earlier.slowest_s, round(took_s, 3))
-    tools[tool] = ObservedCalls(earlier.calls + 1, slowest_s, tuple(value_paths)[:_MOST_PATHS])
-    replace_file(path, json.dumps({name: seen._asdict() for name, seen in tools.items()}))
+    observations = load_observations(path)
+    previous = observations.get(tool, NO_OBSERVATIONS)
+    value_paths = dict.fromkeys((*previous.answers, *_iter_result_paths(response.result)))
+    slowest_s = max(previous.slowest_s, round(duration_s, 3))
+    observations[tool] = ObservedCalls(previous.calls + 1, slowest_s, tuple(value_paths)[:_MAX_PATHS])
+    replace_file(path, json.dumps({name: observed._asdict() for name, observed in observations.items()}))
 
 
-def seen_in(path: Path) -> dict[str, ObservedCalls]:
+def load_observations(path: Path) -> dict[str, ObservedCalls]:
     """Return the observations by tool name, or `{}` if the file is missing or corrupt."""
     with suppress(OSError, ValueError, TypeError):
-        tools = json.loads(path.read_text("utf-8"))
+        observations = json.loads(path.read_text("utf-8"))
         return {
             name: ObservedCalls(stored["calls"], stored["slowest_s"], tuple(stored["answers"]))
-            for name, stored in tools.items()
+            for name, stored in observations.items()
         }
     return {}
 
 
-def _value_paths(result: dict[str, Any]) -> Iterator[str]:
+def _iter_result_paths(result: dict[str, Any]) -> Iterator[str]:
     """Yield the paths in `structuredContent`, or else in the first text part that is JSON."""
     structured = result.get("structuredContent")
     if isinstance(structured, dict):
-        yield from _paths_below(structured, "$.result.structuredContent", _DEPTH)
+        yield from _iter_leaf_paths(structured, "$.result.structuredContent", _MAX_DEPTH)
         return
-    yield from _paths_below(json_in(result), "$.result.json", _DEPTH)
+    yield from _iter_leaf_paths(parse_result_json(result), "$.result.json", _MAX_DEPTH)
 
 
-def _paths_below(value: Any, path: str, depth: int) -> Iterator[str]:
+def _iter_leaf_paths(value: Any, path: str, depth: int) -> Iterator[str]:
     """Yield the paths of strings and numbers, down to `depth`. Only the first item of a list is inspected."""
     if depth and isinstance(value, dict):
-        for name, part in value.items():
-            yield from _paths_below(part, step(path, name), depth - 1)
+        for name, child in value.items():
+            yield from _iter_leaf_paths(child, join_path(path, name), depth - 1)
     elif depth and isinstance(value, list):
-        yield from _paths_below(value[0] if value else None, f"{path}[*]", depth - 1)
+        yield from _iter_leaf_paths(value[0] if value else None, f"{path}[*]", depth - 1)
     elif isinstance(value, str | int | float):
         yield path

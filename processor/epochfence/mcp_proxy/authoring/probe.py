@@ -20,102 +20,103 @@ from typing import Any, NamedTuple
 from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring.check import described, greeted
+from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
-from epochfence.mcp_proxy.authoring.proofs import remember_proof
-from epochfence.mcp_proxy.authoring.server_state import answer_to, difference, read_state, steady
-from epochfence.mcp_proxy.authoring.undo_guessing import undo_of
-from epochfence.mcp_proxy.authoring.undo_trial import Trial, WrongUndoError, not_restored
+from epochfence.mcp_proxy.authoring.proofs import save_proof
+from epochfence.mcp_proxy.authoring.server_state import call_tool, describe_difference, read_stable_state, read_state
+from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
+from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.fence.server_errors import error_of
+from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
-from epochfence.mcp_proxy.json_paths import text_of
+from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import Message, RealServer, ServerAnswer, message_in, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.asyncio_compat import timeout
 
 DEADLINE_S = 1.0
-_WAIT_S = 120.0
-_POLL_S = 0.05
-_CALL = "probe"
+_UNDO_TIMEOUT_S = 120.0
+_POLL_INTERVAL_S = 0.05
+_REQUEST_ID = "probe"
 
 
 class ProbeStep(NamedTuple):
     """A progress event, such as "client" "gives up". `elapsed_s` counts from the start of the phase."""
 
-    at_s: float
-    who: str
-    what: str
+    elapsed_s: float
+    actor: str
+    action: str
 
 
-class Held:
+class DelayingServer:
     """Wraps the real server, and can hold back the next call to `tool` until `release`.
 
     Calls and responses are reported through `report_step(actor, action)`, except those of `unreported_tools`.
     """
 
-    def __init__(self, server: RealServer, tool: str, tell: Callable[[str, str], None]) -> None:
+    def __init__(self, server: UpstreamServer, tool: str, report_step: Callable[[str, str], None]) -> None:
         self._server = server
         self._tool = tool
-        self._tell = tell
-        self._line: bytes | None = None
-        self.holds_next = False
-        self.quiet: set[str] = set()
-        self.passed: list[str] = []
+        self._report_step = report_step
+        self._held_line: bytes | None = None
+        self.should_hold_next = False
+        self.unreported_tools: set[str] = set()
+        self.forwarded_tools: list[str] = []
         """One tool name for each reported call that reached the server."""
-        self._called: dict[str, str] = {}
+        self._tool_by_request_id: dict[str, str] = {}
 
     async def start(self) -> None:
         """Do nothing: the wrapped server is already running."""
 
     async def send(self, line: bytes) -> None:
         message = json.loads(line)
-        if message.get("method") != "tools/call" or message["params"]["name"] in self.quiet:
+        if message.get("method") != "tools/call" or message["params"]["name"] in self.unreported_tools:
             await self._server.send(line)
-        elif message["params"]["name"] == self._tool and self.holds_next:
-            self.holds_next = False
-            self._line = line
-            self._tell("network", f"{self._tool} is held up")
+        elif message["params"]["name"] == self._tool and self.should_hold_next:
+            self.should_hold_next = False
+            self._held_line = line
+            self._report_step("network", f"{self._tool} is held up")
         else:
-            await self._pass(message, line)
+            await self._forward(message, line)
 
-    async def _pass(self, message: Message, line: bytes) -> None:
+    async def _forward(self, message: RpcMessage, line: bytes) -> None:
         name = message["params"]["name"]
-        self._called[str(message["id"])] = name
-        self.passed.append(name)
-        self._tell("server", f"gets {name} {json.dumps(message['params'].get('arguments'), ensure_ascii=False)}")
+        self._tool_by_request_id[str(message["id"])] = name
+        self.forwarded_tools.append(name)
+        self._report_step("server", f"gets {name} {json.dumps(message['params'].get('arguments'), ensure_ascii=False)}")
         await self._server.send(line)
 
-    async def let_go(self) -> None:
-        line = self._line
-        self._line = None
+    async def release(self) -> None:
+        line = self._held_line
+        self._held_line = None
         if line is not None:
-            await self._pass(json.loads(line), line)
+            await self._forward(json.loads(line), line)
 
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield the server's messages, reporting its responses to tool calls."""
         async for line in self._server.lines():
-            message = message_in(line) or {"method": None}
-            if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
-                answer = ServerAnswer(message, line)
-                error = error_of(answer)
-                self._tell(
-                    "server", f"{name} {'says' if error is None else 'fails'}: {error or text_of(answer.result)}"
+            message = parse_message(line) or {"method": None}
+            if "method" not in message and (name := self._tool_by_request_id.pop(str(message.get("id")), None)):
+                response = ServerResponse(message, line)
+                error = get_error_text(response)
+                self._report_step(
+                    "server",
+                    f"{name} {'says' if error is None else 'fails'}: {error or get_result_text(response.result)}",
                 )
             yield line
 
-    def end_input(self) -> None:
-        self._server.end_input()
+    def close_input(self) -> None:
+        self._server.close_input()
 
     async def close(self) -> None:
         await self._server.close()
 
 
-class Probe:
+class McpProbe:
     """Probes one tool. Call `run_unfenced`, then `run_fenced`.
 
     `extra_reads` are additional requests that read the state (`--read`). `ignored_tools` are read tools to skip
@@ -127,9 +128,9 @@ class Probe:
         path: Path,
         tool: str,
         arguments: dict[str, Any],
-        show: Callable[[ProbeStep], None],
-        asked: list[ToolRequest] | None = None,
-        ignored: Collection[str] = (),
+        on_step: Callable[[ProbeStep], None],
+        extra_reads: list[ToolRequest] | None = None,
+        ignored_tools: Collection[str] = (),
     ) -> None:
         self._config = read_config(path)
         table = self._config.tools.get(tool)
@@ -138,149 +139,166 @@ class Probe:
         self._path = path
         self._tool = tool
         self._arguments = arguments
-        self._show = show
-        self._table = table
-        self._asked = asked or []
-        self._ignored = ignored
+        self._on_step = on_step
+        self._tool_config = table
+        self._extra_reads = extra_reads or []
+        self._ignored_tools = ignored_tools
         self._recorder = ProbeRecorder(tool, WrongUndoError)
-        self._servers: list[Held] = []
-        self._since_s = time.monotonic()
-        self.undo = table.undo or table.undo_new
+        self._servers: list[DelayingServer] = []
+        self._phase_started_s = time.monotonic()
+        self.undo_tool = table.undo or table.undo_new
         """None if no undo is configured, in which case the probe tests a guess."""
 
-    def _tell(self, who: str, what: str) -> None:
-        self._show(ProbeStep(time.monotonic() - self._since_s, who, what))
-        self._recorder.steps.append(f"{who}: {what:.200}")
+    def _report_step(self, actor: str, action: str) -> None:
+        self._on_step(ProbeStep(time.monotonic() - self._phase_started_s, actor, action))
+        self._recorder.steps.append(f"{actor}: {action:.200}")
 
-    def report(self) -> ProbeReport:
+    def build_report(self) -> ProbeReport:
         """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
         results = self._recorder.results
-        table = self._trial.fenced
-        writers = (self._tool, table.undo, table.undo_new)  # a write-back is a call of the tool itself
-        writes = sum(name in writers for server in self._servers for name in server.passed)
-        results.undos = writes - results.calls
-        return self._recorder.report(is_effect_seen=self._trial.is_seen)
+        table = self._trial.config
+        write_tools = (self._tool, table.undo, table.undo_new)  # a write-back is a call of the tool itself
+        write_count = sum(name in write_tools for server in self._servers for name in server.forwarded_tools)
+        results.undos = write_count - results.calls
+        return self._recorder.build_report(is_effect_observed=self._trial.is_effect_observed)
 
     @property
     def is_proven(self) -> bool:
         """Whether a read showed the effect appear and disappear. Valid after both phases."""
-        return self._trial.is_seen
+        return self._trial.is_effect_observed
 
-    def remember(self) -> None:
+    def save_proof(self) -> None:
         """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""
         if not self.is_proven:
             return
         trial = self._trial
-        table = trial.learned or {"undo": self._table.undo, "undo_arguments": self._table.undo_arguments}
-        remember_proof(self._path, self._config.server, self._tool, trial.guess, table)
+        table = trial.learned_keys or {
+            "undo": self._tool_config.undo,
+            "undo_arguments": self._tool_config.undo_arguments,
+        }
+        save_proof(self._path, self._config.server, self._tool, trial.guess, table)
 
     # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
-    async def without(self) -> None:
+    async def run_unfenced(self) -> None:
         """Make the late call directly, and test the undo. Raises the errors of `UndoTrial.run`."""
-        async with self._greeted() as (session, held):
-            tools = await described(session, self._path)
-            for name in (self._tool, *(request.tool for request in self._asked)):
+        async with self._open_session() as (session, server):
+            tools = await fetch_tools(session, self._path)
+            for name in (self._tool, *(request.tool for request in self._extra_reads)):
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}")
-            guess = undo_of(tools[self._tool], tools) if not self.undo else None
-            if not self.undo and (guess is None or guess.arguments is None or self._table.before):
+            guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
+            if not self.undo_tool and (guess is None or guess.arguments is None or self._tool_config.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
-            tell = partial(self._tell, "probe")
-            self._trial = Trial(
-                session, self._tool, tools, self._table, guess, self._asked, self._ignored, tell, self._recorder
+            report_step = partial(self._report_step, "probe")
+            self._trial = UndoTrial(
+                session,
+                self._tool,
+                tools,
+                self._tool_config,
+                guess,
+                self._extra_reads,
+                self._ignored_tools,
+                report_step,
+                self._recorder,
             )
-            held.quiet = {request.tool for request in self._trial.readings_for(self._arguments)}
+            server.unreported_tools = {request.tool for request in self._trial.build_state_reads(self._arguments)}
             with self._recorder.checking(ProbeCheck.UNDO_WITH_ANSWER):
-                await self._trial.run(self._arguments, partial(self._given_up, session, held))
+                await self._trial.run(self._arguments, partial(self._make_unfenced_late_call, session, server))
 
-    async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
-        held.holds_next = True
-        calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
+    async def _make_unfenced_late_call(
+        self, session: Session, server: DelayingServer, arguments: dict[str, Any]
+    ) -> ServerResponse:
+        server.should_hold_next = True
+        call_task = asyncio.create_task(call_tool(session, ToolRequest(self._tool, arguments)))
         await asyncio.sleep(DEADLINE_S)
-        self._tell("client", "gives up: the deadline is over")
+        self._report_step("client", "gives up: the deadline is over")
         self._recorder.results.calls += 1
-        await held.let_go()
-        answer = await calling
-        self._tell("client", "does not read the late answer")
-        return answer
+        await server.release()
+        response = await call_task
+        self._report_step("client", "does not read the late answer")
+        return response
 
     # ---- phase 2: with the fence -------------------------------------------------------------------------------------
 
-    async def fenced(self) -> bool:
+    async def run_fenced(self) -> bool:
         """Make the late call with a temporary log. Return True if it was escalated. Raises WrongUndoError."""
-        timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
-        changes = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
-        tool = self._trial.fenced.model_copy(update=changes)
+        timeout_s = DEADLINE_S + 2 * self._trial.slowest_read_s  # `before` must answer within the timeout too
+        overrides = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
+        tool = self._trial.config.model_copy(update=overrides)
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
-        with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as folder:
-            settings = load_settings(log=f"file:{folder}/probe.epochfence", bootstrap_servers=None)
-            fence = ProxyFence(config, DaemonFiles(Path(folder) / "place").make(), self._refuse_new_session, settings)
-            holding = asyncio.create_task(fence.run())
+        with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as directory:
+            settings = load_settings(log=f"file:{directory}/probe.epochfence", bootstrap_servers=None)
+            fence = ProxyFence(
+                config, DaemonFiles(Path(directory) / "place").create(), self._reject_new_session, settings
+            )
+            fence_task = asyncio.create_task(fence.run())
             try:
-                async with timeout(_WAIT_S):
-                    await fence.wait_until_held()
-                    difference_left = await self._late_call(fence)
+                async with timeout(_UNDO_TIMEOUT_S):
+                    await fence.wait_until_ready()
+                    state_diff = await self._make_fenced_late_call(fence)
             except TimeoutError:
-                raise EpochfenceError(f"the call was not undone within {_WAIT_S:.0f} s. Check its effect") from None
+                raise EpochfenceError(
+                    f"the call was not undone within {_UNDO_TIMEOUT_S:.0f} s. Check its effect"
+                ) from None
             async with connect(settings) as connection:
                 assert isinstance(connection, ListsCalls)
-                needs_a_person = bool(await connection.calls(lambda record: not record.closed))
-            fence.leave()
-            await holding
+                is_escalated = bool(await connection.calls(lambda record: not record.closed))
+            fence.stop()
+            await fence_task
         with self._recorder.checking(ProbeCheck.UNDO_LATE_EFFECT):
-            if needs_a_person:
+            if is_escalated:
                 self._recorder.fail(ProbeCheck.UNDO_LATE_EFFECT, "the late call was escalated, and not undone")
-            elif difference_left is not None:
-                raise WrongUndoError(not_restored(difference_left))
-        return needs_a_person
+            elif state_diff is not None:
+                raise WrongUndoError(format_not_restored(state_diff))
+        return is_escalated
 
-    async def _late_call(self, fence: ProxyFence) -> str | None:
+    async def _make_fenced_late_call(self, fence: ProxyFence) -> str | None:
         """Wait until the fence has undone a late call, and describe any remaining change to the server's state."""
-        for_client: asyncio.Queue[Message] = asyncio.Queue()
+        client_inbox: asyncio.Queue[RpcMessage] = asyncio.Queue()
 
-        async def to_client(line: bytes) -> None:
-            for_client.put_nowait(message_in(line) or {})
+        async def send_to_client(line: bytes) -> None:
+            client_inbox.put_nowait(parse_message(line) or {})
 
-        async with self._greeted(fence, to_client) as (session, held):
-            readings = self._trial.readings_for(self._arguments)
-            held.quiet = {reading.tool for reading in readings}
-            held.holds_next = True
-            readings, state = await steady(session, readings)
+        async with self._open_session(fence, send_to_client) as (session, server):
+            reads = self._trial.build_state_reads(self._arguments)
+            server.unreported_tools = {read.tool for read in reads}
+            server.should_hold_next = True
+            reads, state = await read_stable_state(session, reads)
             params = {"name": self._tool, "arguments": self._arguments}
             if session.sender_meta:
                 params["_meta"] = session.sender_meta
-            while held.holds_next:  # on a busy machine the short deadline may pass before the call starts
-                await session.from_client(
-                    to_line({"jsonrpc": "2.0", "id": _CALL, "method": "tools/call", "params": params})
+            while server.should_hold_next:  # on a busy machine the short deadline may pass before the call starts
+                await session.handle_client_line(
+                    to_line({"jsonrpc": "2.0", "id": _REQUEST_ID, "method": "tools/call", "params": params})
                 )
-                while (answer := await for_client.get()).get("id") != _CALL:
+                while (response := await client_inbox.get()).get("id") != _REQUEST_ID:
                     pass
-                self._tell("client", f"is told: {text_of(answer['result'])}")
-                await asyncio.sleep(_POLL_S)
+                self._report_step("client", f"is told: {get_result_text(response['result'])}")
+                await asyncio.sleep(_POLL_INTERVAL_S)
             self._recorder.results.calls += 1
-            await held.let_go()
+            await server.release()
             while not fence.is_idle:
-                await asyncio.sleep(_POLL_S)
-            return difference(state, await read_state(session, readings))
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            return describe_difference(state, await read_state(session, reads))
 
-    async def _refuse_new_session(self, _: str | None) -> Session:
+    async def _reject_new_session(self, _: str | None) -> Session:
         """The fence requests a new session only if the server has exited, which fails the probe."""
         raise EpochfenceError("the server has ended during the probe")
 
     @asynccontextmanager
-    async def _greeted(
-        self, fence: SessionFence | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
-    ) -> AsyncIterator[tuple[Session, Held]]:
+    async def _open_session(
+        self, fence: SessionFence | None = None, send_to_client: Callable[[bytes], Awaitable[None]] | None = None
+    ) -> AsyncIterator[tuple[Session, DelayingServer]]:
         """Start a phase: launch the server behind a `DelayingServer`, and reset the steps and their clock."""
-        held: list[Held] = []
+        wrappers: list[DelayingServer] = []
 
-        def wrap_server(server: RealServer) -> RealServer:
-            held.append(Held(server, self._tool, self._tell))
-            return held[0]
+        def wrap_server(server: UpstreamServer) -> UpstreamServer:
+            wrappers.append(DelayingServer(server, self._tool, self._report_step))
+            return wrappers[0]
 
-        async with greeted(self._config, wrap_server, fence, to_client) as session:
-            self._since_s = time.monotonic()
+        async with open_session(self._config, wrap_server, fence, send_to_client) as session:
+            self._phase_started_s = time.monotonic()
             self._recorder.steps.clear()
-            self._servers += held
-            yield session, held[0]
+            self._servers += wrappers
+            yield session, wrappers[0]

@@ -12,45 +12,49 @@ from typing import Any
 
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.state_directory import place_of
+from epochfence.mcp_proxy.state_directory import get_daemon_files
 from epochfence.system.files import replace_file
 
 _PROBE_VERSION = 2
 """Invalidates proofs from older probes, which tested fewer cases."""
 
 
-def remember_proof(path: Path, server: ServerConfig, name: str, guess: UndoGuess | None, table: dict[str, Any]) -> None:
+def save_proof(
+    config_path: Path, server: ServerConfig, tool_name: str, guess: UndoGuess | None, table: dict[str, Any]
+) -> None:
     """Store a tool's verified keys. `guess` is None if the undo came from the config."""
-    proofs = _proofs(path)
-    proofs[name] = {"of": _digest(server, guess), "server": _digest(server, None), "table": table}
-    file = place_of(path).make().proven
+    proofs = _load_proofs(config_path)
+    proofs[tool_name] = {"of": _fingerprint(server, guess), "server": _fingerprint(server, None), "table": table}
+    file = get_daemon_files(config_path).create().verified_undos
     replace_file(file, json.dumps(proofs))
 
 
-def proof_of(path: Path, server: ServerConfig, name: str, guess: UndoGuess) -> dict[str, Any] | None:
+def load_proven_keys(
+    config_path: Path, server: ServerConfig, tool_name: str, guess: UndoGuess
+) -> dict[str, Any] | None:
     """Return the verified keys, or None if this guess has not been probed on this server."""
-    proof = _proofs(path).get(name, {})
-    return None if proof.get("of") != _digest(server, guess) else dict(proof["table"])
+    proof = _load_proofs(config_path).get(tool_name, {})
+    return None if proof.get("of") != _fingerprint(server, guess) else dict(proof["table"])
 
 
-def is_proven(path: Path, server: ServerConfig, name: str, configured: ToolConfig) -> bool:
+def is_proven(config_path: Path, server: ServerConfig, tool_name: str, tool_config: ToolConfig) -> bool:
     """Whether the configured undo has been verified on this server."""
-    proof = _proofs(path).get(name, {})
-    if proof.get("server") != _digest(server, None):
+    proof = _load_proofs(config_path).get(tool_name, {})
+    if proof.get("server") != _fingerprint(server, None):
         return False
     proven_keys = proof["table"]
     return (proven_keys.get("undo"), proven_keys.get("undo_arguments", {})) == (
-        configured.undo,
-        configured.undo_arguments,
+        tool_config.undo,
+        tool_config.undo_arguments,
     )
 
 
-def _proofs(path: Path) -> dict[str, Any]:
+def _load_proofs(config_path: Path) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(place_of(path).proven.read_text("utf-8")))
+        return dict(json.loads(get_daemon_files(config_path).verified_undos.read_text("utf-8")))
     return {}
 
 
-def _digest(server: ServerConfig, guess: UndoGuess | None) -> str:
+def _fingerprint(server: ServerConfig, guess: UndoGuess | None) -> str:
     text = json.dumps([_PROBE_VERSION, server.command, server.url, guess], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()

@@ -10,123 +10,132 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.fence.server_errors import error_of
-from epochfence.mcp_proxy.fence.server_wording import escaped, pattern_for
+from epochfence.mcp_proxy.fence.server_errors import get_error_text
+from epochfence.mcp_proxy.fence.server_wording import build_message_pattern, escape_regex
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
-from epochfence.mcp_proxy.json_paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of
-from epochfence.mcp_proxy.transport.messages import ServerAnswer, object_in
+from epochfence.mcp_proxy.json_paths import (
+    IN,
+    MATCH,
+    MISSING,
+    fill_template,
+    get_result_text,
+    iter_nodes,
+    join_path,
+    parse_result_json,
+)
+from epochfence.mcp_proxy.transport.messages import ServerResponse, get_object
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.mcp_proxy.transport.tasks import call_to_the_end
-from epochfence.mcp_proxy.transport.tool_hints import BODIES, NAMES, ListedTool
+from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
+from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, IDENTIFIER_PARAMETERS, ListedTool
 from epochfence.system.asyncio_compat import timeout
 
 ServerState = dict[str, str]
 """Maps each read request (tool name and JSON arguments) to its response text."""
 
-_READINGS = 25
-_ANSWER_S = 60.0
-_SHOWN_CHARACTERS = 2_000
-_SUCCESS_CHARACTERS = 200
-_SAYS_HOW_IT_WENT = ("message", "outcome", "result", "state", "status")
+_MAX_READS = 25
+_RESPONSE_TIMEOUT_S = 60.0
+_MAX_DIFF_CHARS = 2_000
+_MAX_SUCCESS_MESSAGE_CHARS = 200
+_STATUS_FIELDS = ("message", "outcome", "result", "state", "status")
 _ANY_TEXT = "\0"
 _ANY_WORD = "\1"
 """Placeholders for the variable parts of a message while the rest is regex-escaped."""
-_TIME = re.compile(
+_TIMESTAMP = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[.\d]*|\b\d\d:\d\d:\d\d[.\d]*"
     r"|(?<=[\s:=])1[6-9]\d{8}(\d{3})?(\.\d+)?\b"  # seconds or milliseconds since 1970
 )
 """Timestamps are ignored, because an undo cannot restore modification times."""
 
 
-def readings_for(arguments: dict[str, Any], tools: Mapping[str, ListedTool]) -> list[ToolRequest]:
+def build_state_reads(arguments: dict[str, Any], tools: Mapping[str, ListedTool]) -> list[ToolRequest]:
     """Return the read requests that can be built from a call's arguments, most specific first.
 
     If a read tool is missing only an identifier, each string argument is tried in its place.
     """
-    without_content = {name: value for name, value in arguments.items() if name not in BODIES}
-    texts = [value for value in without_content.values() if isinstance(value, str)]
-    readings = []
+    without_content = {name: value for name, value in arguments.items() if name not in CONTENT_PARAMETERS}
+    strings = [value for value in without_content.values() if isinstance(value, str)]
+    reads = []
     for tool in tools.values():
         if not tool.is_safe_to_call:
             continue
-        known = {name: value for name, value in without_content.items() if name in tool.parameters}
-        lacking = [name for name in tool.takes.get("required") or [] if name not in known]
-        if not lacking:
-            readings.append(ToolRequest(tool.name, known))
-        elif len(lacking) == 1 and lacking[0] in NAMES:
-            readings += [ToolRequest(tool.name, known | {lacking[0]: text}) for text in texts]
-    return sorted(readings, key=lambda reading: -len(reading.arguments))[:_READINGS]
+        read_arguments = {name: value for name, value in without_content.items() if name in tool.parameters}
+        missing = [name for name in tool.input_schema.get("required") or [] if name not in read_arguments]
+        if not missing:
+            reads.append(ToolRequest(tool.name, read_arguments))
+        elif len(missing) == 1 and missing[0] in IDENTIFIER_PARAMETERS:
+            reads += [ToolRequest(tool.name, read_arguments | {missing[0]: text}) for text in strings]
+    return sorted(reads, key=lambda read: -len(read.arguments))[:_MAX_READS]
 
 
-async def answer_to(session: Session, request: ToolRequest) -> ServerAnswer:
+async def call_tool(session: Session, request: ToolRequest) -> ServerResponse:
     try:
-        async with timeout(_ANSWER_S):
-            return await call_to_the_end(session, *request)
+        async with timeout(_RESPONSE_TIMEOUT_S):
+            return await call_tool_and_wait(session, *request)
     except TimeoutError:
-        raise EpochfenceError(f"{request.tool} did not answer within {_ANSWER_S:.0f} s") from None
+        raise EpochfenceError(f"{request.tool} did not answer within {_RESPONSE_TIMEOUT_S:.0f} s") from None
 
 
-def words_in(answer: ServerAnswer) -> str:
-    return error_of(answer) or text_of(answer.result)
+def get_response_text(response: ServerResponse) -> str:
+    return get_error_text(response) or get_result_text(response.result)
 
 
-async def read_state(session: Session, readings: list[ToolRequest]) -> ServerState:
+async def read_state(session: Session, reads: list[ToolRequest]) -> ServerState:
     """Take a snapshot. Timestamps are blanked out, and binary parts are omitted because they may contain some."""
     state = {}
-    for reading in readings:
-        answer = await answer_to(session, reading)
-        embedded = [object_in(part, "resource").get("text") for part in answer.result.get("content") or []]
-        other_parts = filter(None, [*embedded, answer.result.get("structuredContent")])
-        text = " ".join([words_in(answer), *(json.dumps(part, sort_keys=True) for part in other_parts)])
-        state[_label(reading)] = _TIME.sub("(a time)", text)
+    for read in reads:
+        response = await call_tool(session, read)
+        embedded = [get_object(part, "resource").get("text") for part in response.result.get("content") or []]
+        other_parts = filter(None, [*embedded, response.result.get("structuredContent")])
+        text = " ".join([get_response_text(response), *(json.dumps(part, sort_keys=True) for part in other_parts)])
+        state[_format_key(read)] = _TIMESTAMP.sub("(a time)", text)
     return state
 
 
-async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], ServerState]:
+async def read_stable_state(session: Session, reads: list[ToolRequest]) -> tuple[list[ToolRequest], ServerState]:
     """Read twice, and return only the requests with a reproducible response, along with their snapshot."""
-    first = await read_state(session, readings)
-    second = await read_state(session, readings)
-    kept = [reading for reading in readings if first[_label(reading)] == second[_label(reading)]]
-    return kept, {_label(reading): first[_label(reading)] for reading in kept}
+    first = await read_state(session, reads)
+    second = await read_state(session, reads)
+    stable_reads = [read for read in reads if first[_format_key(read)] == second[_format_key(read)]]
+    return stable_reads, {_format_key(read): first[_format_key(read)] for read in stable_reads}
 
 
-def _label(reading: ToolRequest) -> str:
-    return f"{reading.tool} {json.dumps(reading.arguments, ensure_ascii=False)}"
+def _format_key(read: ToolRequest) -> str:
+    return f"{read.tool} {json.dumps(read.arguments, ensure_ascii=False)}"
 
 
-def difference(before: ServerState, after: ServerState) -> str | None:
+def describe_difference(before: ServerState, after: ServerState) -> str | None:
     """Describe the first response that changed, or return None if the snapshots are equal."""
-    for label, text in before.items():
-        if after[label] != text:
-            return f"{label} gave {text[:_SHOWN_CHARACTERS]!r} before, and gives {after[label][:_SHOWN_CHARACTERS]!r}"
+    for key, text in before.items():
+        if after[key] != text:
+            return f"{key} gave {text[:_MAX_DIFF_CHARS]!r} before, and gives {after[key][:_MAX_DIFF_CHARS]!r}"
     return None
 
 
-def is_named_in(state: ServerState, arguments: dict[str, Any]) -> bool:
+def is_listed_in(state: ServerState, arguments: dict[str, Any]) -> bool:
     """Whether every argument is a string that appears in a listing, meaning a read without arguments."""
-    listed = " ".join(text for label, text in state.items() if label.endswith(" {}"))
-    values = single_values(arguments)
-    return bool(values) and all(isinstance(value, str) and has_word(listed, value) for value in values)
+    listings = " ".join(text for key, text in state.items() if key.endswith(" {}"))
+    values = collect_scalars(arguments)
+    return bool(values) and all(isinstance(value, str) and has_word(listings, value) for value in values)
 
 
-def single_values(whole: Any) -> list[Any]:
-    return [part for part in parts_of(whole) if not isinstance(part, dict | list)]
+def collect_scalars(value: Any) -> list[Any]:
+    return [part for part in iter_nodes(value) if not isinstance(part, dict | list)]
 
 
-def names_an_old_thing(value: Any, given: list[Any], before: ServerState, after: ServerState) -> bool:
+def is_preexisting_id(value: Any, argument_values: list[Any], before: ServerState, after: ServerState) -> bool:
     """Whether a value from a call's result identifies an object that existed before the call."""
     word = str(value)
-    times_before = _count_word(" ".join(before.values()), word)
-    if not value or not times_before:
+    count_before = _count_word(" ".join(before.values()), word)
+    if not value or not count_before:
         return False
     if after == before:
         return True
     # An echoed argument may just name the container, such as the list that an item was added to.
-    if value in given or isinstance(value, bool):
+    if value in argument_values or isinstance(value, bool):
         return False
     # Numbers often match by coincidence, but a new object's id occurs more often after the call.
     if word.isdigit():
-        return _count_word(" ".join(after.values()), word) == times_before
+        return _count_word(" ".join(after.values()), word) == count_before
     return isinstance(value, str)
 
 
@@ -139,7 +148,7 @@ def has_word(text: str, word: str) -> bool:
     return _count_word(text, word) > 0
 
 
-def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
+def build_success_pattern(text: str, arguments: dict[str, Any]) -> str:
     """Generalize a success response into a regex that also matches successes with other arguments.
 
     For a JSON object, it requires the same keys, booleans and status. For prose, it requires the words without digits.
@@ -149,54 +158,54 @@ def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
     except ValueError:
         fields = None
     if not isinstance(fields, dict):
-        return "^" + _pattern_for_sentence(text, arguments)
+        return "^" + _build_sentence_pattern(text, arguments)
     pattern = "(?s)^"
     for name, value in fields.items():
-        wanted = ""
+        value_pattern = ""
         if isinstance(value, bool):
-            wanted = json.dumps(value)
-        elif isinstance(value, str) and name.lower() in _SAYS_HOW_IT_WENT and value.isascii() and '"' not in value:
-            wanted = '"' + _pattern_for_sentence(value, arguments)
-        pattern += f'(?=.*"{escaped(name)}": *{wanted})'
+            value_pattern = json.dumps(value)
+        elif isinstance(value, str) and name.lower() in _STATUS_FIELDS and value.isascii() and '"' not in value:
+            value_pattern = '"' + _build_sentence_pattern(value, arguments)
+        pattern += f'(?=.*"{escape_regex(name)}": *{value_pattern})'
     return pattern
 
 
-def _pattern_for_sentence(text: str, arguments: dict[str, Any]) -> str:
+def _build_sentence_pattern(text: str, arguments: dict[str, Any]) -> str:
     """Build a regex for the first line, with wildcards for argument values and for words that contain digits."""
-    values = {value for value in single_values(arguments) if isinstance(value, str) and value}
+    values = {value for value in collect_scalars(arguments) if isinstance(value, str) and value}
     for value in sorted(values, key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])", _ANY_TEXT, text)
-    first_line = text.partition("\n")[0][:_SUCCESS_CHARACTERS]
+    first_line = text.partition("\n")[0][:_MAX_SUCCESS_MESSAGE_CHARS]
     without_numbers = re.sub(r"[\w-]+", _blank_out_number, first_line)
-    return escaped(without_numbers).replace(_ANY_TEXT, r"[\s\S]*").replace(_ANY_WORD, r"[\w-]+")
+    return escape_regex(without_numbers).replace(_ANY_TEXT, r"[\s\S]*").replace(_ANY_WORD, r"[\w-]+")
 
 
 def _blank_out_number(word: re.Match[str]) -> str:
     """A word with a digit, such as `R16`, is a count, id or position that varies between calls."""
-    if any(letter.isdigit() for letter in word[0]):
+    if any(char.isdigit() for char in word[0]):
         return _ANY_WORD
     return word[0]
 
 
-def place_of_value(value: Any, result: dict[str, Any], arguments: dict[str, Any]) -> Any:
+def find_extraction_template(value: Any, result: dict[str, Any], arguments: dict[str, Any]) -> Any:
     """Return a template that extracts `value` from the `before` tool's result, or None.
 
     Try the full text, then each JSON field, then a regex for the surrounding text. `arguments` are the read request's.
     """
-    text = text_of(result)
+    text = get_result_text(result)
     templates: list[Any] = ["$.before.text"]
-    templates += _paths_in_object(result.get("structuredContent", MISSING), "$.before.structuredContent")
-    templates += _paths_in_object(json_in(result), "$.before.json")
+    templates += _iter_object_paths(result.get("structuredContent", MISSING), "$.before.structuredContent")
+    templates += _iter_object_paths(parse_result_json(result), "$.before.json")
     if isinstance(value, str) and value in text:
-        start, _, end = text.rpartition(value)
-        pattern = rf"\A{pattern_for(start, arguments).replace('.*', '.*?')}([\s\S]*){pattern_for(end, arguments)}\Z"
+        prefix, _, suffix = text.rpartition(value)
+        pattern = rf"\A{build_message_pattern(prefix, arguments).replace('.*', '.*?')}([\s\S]*){build_message_pattern(suffix, arguments)}\Z"
         templates.append({IN: "$.before.text", MATCH: pattern})
-    return next((template for template in templates if fill(template, {"before": result}) == value), None)
+    return next((template for template in templates if fill_template(template, {"before": result}) == value), None)
 
 
-def _paths_in_object(value: Any, path: str) -> Iterator[str]:
+def _iter_object_paths(value: Any, path: str) -> Iterator[str]:
     """Yield `path` and the paths of all nested fields, without descending into lists."""
     yield path
     if isinstance(value, dict):
         for name in filter(lambda name: name and "'" not in name, value):
-            yield from _paths_in_object(value[name], step(path, name))
+            yield from _iter_object_paths(value[name], join_path(path, name))

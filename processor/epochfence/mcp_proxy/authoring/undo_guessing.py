@@ -14,19 +14,19 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from epochfence.mcp_proxy.json_paths import step, steps_of, uses
+from epochfence.mcp_proxy.json_paths import join_path, parse_path, uses_root
 from epochfence.mcp_proxy.transport.tool_hints import (
-    BODIES,
-    NAMES,
+    CONTENT_PARAMETERS,
+    IDENTIFIER_PARAMETERS,
     ListedTool,
     Schema,
     as_object,
-    properties_of,
+    get_properties,
     words_of,
 )
 
-_REMOVES: Final = frozenset(["del", "delete", "remove", "unset"])
-_UNDOES: Final = {
+_REMOVE_VERBS: Final = frozenset(["del", "delete", "remove", "unset"])
+_OPPOSITE_VERBS: Final = {
     "add": "remove delete",
     "append": "delete remove",
     "archive": "unarchive restore",
@@ -57,12 +57,12 @@ _UNDOES: Final = {
     "subscribe": "unsubscribe",
     "upload": "delete remove",
 }
-_REPLACES: Final = frozenset(["put", "replace", "save", "set", "store", "update", "write"])
-_EXPIRY: Final = frozenset(["expiration", "expire", "expireat", "expiry", "pexpire", "ttl"])
-_WRAPPERS: Final = frozenset(["created", "data", "item", "new", "record", "response", "result"])
+_REPLACE_VERBS: Final = frozenset(["put", "replace", "save", "set", "store", "update", "write"])
+_EXPIRY_WORDS: Final = frozenset(["expiration", "expire", "expireat", "expiry", "pexpire", "ttl"])
+_ENVELOPE_NAMES: Final = frozenset(["created", "data", "item", "new", "record", "response", "result"])
 """Objects that merely wrap a result's values, as in `{"data": {"id": 7}}`."""
-_MOVES: Final = frozenset(["move", "rename"])
-_THERE_AND_BACK: Final = (
+_MOVE_VERBS: Final = frozenset(["move", "rename"])
+_SOURCE_DESTINATION_PAIRS: Final = (
     ("source", "destination"),
     ("from", "to"),
     ("old_path", "new_path"),
@@ -90,32 +90,32 @@ class UndoGuess(NamedTuple):
     remove: tuple[str, dict[str, Any]] | None = None
 
     @property
-    def is_from_answer(self) -> bool:
-        return uses(self.arguments, "result")
+    def uses_result(self) -> bool:
+        return uses_root(self.arguments, "result")
 
     def as_table(self) -> dict[str, Any]:
         """Return the guess as config keys. `mcp probe` adds those that can only be learned from real calls."""
         reading = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
-        if self.is_from_answer:
+        if self.uses_result:
             return undo
         if self.before is None:
             return undo | {"needs_answer": ""}
-        if not uses(self.arguments, "before"):
+        if not uses_root(self.arguments, "before"):
             return reading | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
         new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
         return reading | undo | new
 
 
-def undo_of(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    return _by_its_opposite(tool, tools) or _by_moving_back(tool, tools) or _by_writing_back(tool, tools)
+def guess_undo(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
+    return _guess_opposite_tool(tool, tools) or _guess_move_back(tool, tools) or _guess_write_back(tool, tools)
 
 
-def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
+def find_expiry_name(tools: Mapping[str, ListedTool]) -> str | None:
     """Return a tool or parameter name, such as `ttl`, that suggests that the server's values can expire."""
     for tool in tools.values():
         for name in (tool.name, *tool.parameters):
-            if _EXPIRY.intersection(words_of(name)):
+            if _EXPIRY_WORDS.intersection(words_of(name)):
                 return name
     return None
 
@@ -123,208 +123,230 @@ def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
 # ---- undo with an opposite tool --------------------------------------------------------------------------------------
 
 
-def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
+def _guess_opposite_tool(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
     """Find a tool with the opposite verb and the same subject, preferring one whose arguments can be derived."""
-    without_arguments = None
-    for verb in tool.words:
-        for opposite in _UNDOES.get(verb, "").split():
+    incomplete_guess = None
+    for verb in tool.name_words:
+        for opposite in _OPPOSITE_VERBS.get(verb, "").split():
             for other in tools.values():
-                if opposite in other.words and other.name != tool.name and _same_thing(tool, verb, other, opposite):
-                    arguments = _arguments_for(other, tool)
+                if (
+                    opposite in other.name_words
+                    and other.name != tool.name
+                    and _has_same_subject(tool, verb, other, opposite)
+                ):
+                    arguments = _build_undo_template(other, tool)
                     if arguments is not None:
-                        return _if_it_was_not_there(UndoGuess(other.name, arguments), tool, tools)
-                    if not properties_of(tool.gives or {}) and not tool.seen.calls:
-                        without_arguments = without_arguments or UndoGuess(other.name, None)
-    return without_arguments
+                        return _add_existence_check(UndoGuess(other.name, arguments), tool, tools)
+                    if not get_properties(tool.output_schema or {}) and not tool.observed.calls:
+                        incomplete_guess = incomplete_guess or UndoGuess(other.name, None)
+    return incomplete_guess
 
 
-def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
+def _add_existence_check(guess: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
     """Add a `before` read to an undo built from arguments, so that it never removes a pre-existing object."""
-    reader = _reader_of(set(tools[undo.tool].required), set(), tools) if not undo.is_from_answer else None
+    reader = _find_reader(set(tools[guess.tool].required), set(), tools) if not guess.uses_result else None
     if reader is None:
-        return undo
-    same = {name: value for name, value in (undo.arguments or {}).items() if name in reader.parameters}
-    return undo._replace(before=reader.name, before_arguments=_passed(tool, reader) | same)
+        return guess
+    shared_arguments = {name: value for name, value in (guess.arguments or {}).items() if name in reader.parameters}
+    return guess._replace(before=reader.name, before_arguments=_forward_arguments(tool, reader) | shared_arguments)
 
 
-def _reader_of(names: set[str], things: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
+def _find_reader(parameters: set[str], subject_words: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
     """Find a read-only tool that accepts `parameters` and has `subject_words` in its name.
 
     Prefer names that contain "text", then the shortest name.
     """
     readers = [
-        tool for tool in tools.values() if tool.is_safe_to_call and _takes(tool, names) and things <= set(tool.words)
+        tool
+        for tool in tools.values()
+        if tool.is_safe_to_call and _accepts(tool, parameters) and subject_words <= set(tool.name_words)
     ]
-    if names and readers:
-        return min(readers, key=lambda tool: ("text" not in tool.words, len(tool.words)))
+    if parameters and readers:
+        return min(readers, key=lambda tool: ("text" not in tool.name_words, len(tool.name_words)))
     return None
 
 
-def _takes(tool: ListedTool, names: set[str]) -> bool:
+def _accepts(tool: ListedTool, parameters: set[str]) -> bool:
     """Whether a tool can be called with exactly these arguments."""
-    return set(tool.required) <= names <= set(tool.parameters)
+    return set(tool.required) <= parameters <= set(tool.parameters)
 
 
-def _passed(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
+def _forward_arguments(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
     """Build a template that forwards the parameters that both tools share from `tool` to `other`."""
     names = [name for name in other.required if name in tool.parameters]
-    return {name: _in_arguments(name, tool) for name in names} | _options(tool, other)
+    return {name: _get_argument_path(name, tool) for name in names} | _forward_options(tool, other)
 
 
-def _options(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
-    return {name: step("$.arguments", name) + "?" for name in tool.options_shared_with(other)}
+def _forward_options(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
+    return {name: join_path("$.arguments", name) + "?" for name in tool.find_shared_options(other)}
 
 
-def _same_thing(tool: ListedTool, verb: str, other: ListedTool, opposite: str) -> bool:
+def _has_same_subject(tool: ListedTool, verb: str, other: ListedTool, opposite: str) -> bool:
     """True for `create_issue` and `delete_issue`, and for `book` and `cancel_booking`."""
-    ours = {word for word in tool.words if word != verb}
-    theirs = {word for word in other.words if word != opposite}
-    return ours == theirs or (not ours and all(word.startswith(verb) for word in theirs))
+    subject = {word for word in tool.name_words if word != verb}
+    other_subject = {word for word in other.name_words if word != opposite}
+    return subject == other_subject or (not subject and all(word.startswith(verb) for word in other_subject))
 
 
-def _arguments_for(undo: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
+def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
     """Map each undo parameter to the call's result or, failing that, its arguments. None if one has no source."""
     template: dict[str, Any] = {}
-    for name in undo.required:
-        value = _in_answer(name, undo.parameters[name], tool)
-        if value is None or _repeats_an_argument(name, value, tool):
-            value = _in_arguments(name, tool) or _echoed(value, tool) or _as_new_name(name, tool)
+    for name in undo_tool.required:
+        value = _find_in_result(name, undo_tool.parameters[name], tool)
+        if value is None or _is_echoed_argument(name, value, tool):
+            value = (
+                _get_argument_path(name, tool)
+                or _find_echoed_argument(value, tool)
+                or _find_new_name_argument(name, tool)
+            )
         if value is None:
             return None
         template[name] = value
-    return template | _options(tool, undo)
+    return template | _forward_options(tool, undo_tool)
 
 
-def _repeats_an_argument(name: str, value: Any, tool: ListedTool) -> bool:
+def _is_echoed_argument(name: str, value: Any, tool: ListedTool) -> bool:
     """Whether `value`, the result path chosen for undo parameter `name`, merely echoes an argument.
 
     An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
     """
-    return _echoed(value, tool) is not None or (
+    return _find_echoed_argument(value, tool) is not None or (
         name in tool.parameters and tool.parameters[name].get("type") != "array"
     )
 
 
-def _echoed(value: Any, tool: ListedTool) -> Any:
+def _find_echoed_argument(value: Any, tool: ListedTool) -> Any:
     """Return the path of the argument that has the same name as the result field at path `value`, or None."""
     if isinstance(value, list):
-        if argument := _echoed(value[0], tool):
+        if argument := _find_echoed_argument(value[0], tool):
             return [argument]
         return None
     if not isinstance(value, str) or "[*]" in value:
         return None
-    name = steps_of(value)[-1]
-    return None if tool.parameters.get(name, {}).get("type") == "array" else _in_arguments(name, tool)
+    name = parse_path(value)[-1]
+    return None if tool.parameters.get(name, {}).get("type") == "array" else _get_argument_path(name, tool)
 
 
-def _as_new_name(name: str, tool: ListedTool) -> str | None:
+def _find_new_name_argument(name: str, tool: ListedTool) -> str | None:
     """Return the path of the argument that names the new object, if undo parameter `name` refers to that object.
 
     For example, the `sheet` of `delete_sheet` is the `name` or `new_name` of `create_sheet`.
     """
-    named = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
-    return step("$.arguments", named[0]) if named and set(words_of(name)) - {"name"} <= set(tool.words) else None
+    name_parameters = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
+    return (
+        join_path("$.arguments", name_parameters[0])
+        if name_parameters and set(words_of(name)) - {"name"} <= set(tool.name_words)
+        else None
+    )
 
 
-def _in_arguments(name: str, tool: ListedTool) -> str | None:
-    return None if name not in tool.parameters else step("$.arguments", name)
+def _get_argument_path(name: str, tool: ListedTool) -> str | None:
+    return None if name not in tool.parameters else join_path("$.arguments", name)
 
 
-def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
+def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
     """Return a template that extracts undo parameter `name` from the tool's result, or None.
 
     The field with the closest name wins. Ties go to the least nested field.
     """
-    described = list(_fields_in(tool.gives or {}, "$.result.structuredContent"))
-    fields = [field for field in described + _observed_fields(tool) if not _is_about_another_thing(field, name, tool)]
-    fields.sort(key=lambda field: len(steps_of(field.path)))
-    wants_a_list = wanted.get("type") == "array"
-    wanted_words = set(words_of(name))
-    is_id_of_the_thing = wanted_words <= {*tool.words, "id"}
+    schema_fields = list(_iter_schema_fields(tool.output_schema or {}, "$.result.structuredContent"))
+    fields = [
+        field for field in schema_fields + _list_observed_fields(tool) if not _is_unrelated_field(field, name, tool)
+    ]
+    fields.sort(key=lambda field: len(parse_path(field.path)))
+    expects_list = schema.get("type") == "array"
+    parameter_words = set(words_of(name))
+    is_subject_id = parameter_words <= {*tool.name_words, "id"}
     candidates = []
     for field in fields:
         field_words = set(words_of(field.name))
-        is_in_a_list = "[*]" in field.path
-        if wants_a_list != (field.is_list or is_in_a_list):
-            if wants_a_list and not is_in_a_list and field_words == {"id"} and is_id_of_the_thing:
-                candidates.append(_Candidate(_RESHAPED, [field.path]))  # the undo takes several objects at once
+        is_in_list = "[*]" in field.path
+        if expects_list != (field.is_list or is_in_list):
+            if expects_list and not is_in_list and field_words == {"id"} and is_subject_id:
+                candidates.append(_Candidate(_RESHAPED_SCORE, [field.path]))  # the undo takes several objects at once
             continue
-        words_with_parent = field_words | set(words_of(field.around))
-        if field_words == wanted_words:
-            candidates.append(_Candidate(_SAME_NAME, field.path))
-        elif wanted_words == words_with_parent or (field.name.lower() == "id" and is_id_of_the_thing):
-            candidates.append(_Candidate(_SIMILAR_NAME, field.path))
-        elif field.is_list and (template := _each(as_object(wanted.get("items")), field)) is not None:
-            candidates.append(_Candidate(_RESHAPED, template))
+        words_with_parent = field_words | set(words_of(field.parent_name))
+        if field_words == parameter_words:
+            candidates.append(_Candidate(_SAME_NAME_SCORE, field.path))
+        elif parameter_words == words_with_parent or (field.name.lower() == "id" and is_subject_id):
+            candidates.append(_Candidate(_SIMILAR_NAME_SCORE, field.path))
+        elif field.is_list and (template := _build_each_template(as_object(schema.get("items")), field)) is not None:
+            candidates.append(_Candidate(_RESHAPED_SCORE, template))
     if not candidates:
         return None
-    return max(candidates, key=lambda candidate: candidate.fit).template
+    return max(candidates, key=lambda candidate: candidate.score).template
 
 
 class _Candidate(NamedTuple):
     """A possible source for an undo parameter. The highest score wins."""
 
-    fit: int
+    score: int
     template: Any
 
 
-_SAME_NAME: Final = 3
-_SIMILAR_NAME: Final = 2
-_RESHAPED: Final = 1
+_SAME_NAME_SCORE: Final = 3
+_SIMILAR_NAME_SCORE: Final = 2
+_RESHAPED_SCORE: Final = 1
 
 
-def _is_about_another_thing(field: "AnswerField", wanted: str, tool: ListedTool) -> bool:
+def _is_unrelated_field(field: "ResultField", parameter: str, tool: ListedTool) -> bool:
     """Whether the field belongs to a different object, such as `author.id` in the result of `create_comment`."""
-    around = set(words_of(field.around)) - _WRAPPERS
-    return bool(around) and around.isdisjoint([*tool.words, *words_of(wanted)])
+    parent_words = set(words_of(field.parent_name)) - _ENVELOPE_NAMES
+    return bool(parent_words) and parent_words.isdisjoint([*tool.name_words, *words_of(parameter)])
 
 
-def _each(wanted: Schema, list_field: "AnswerField") -> dict[str, Any] | None:
+def _build_each_template(item_schema: Schema, list_field: "ResultField") -> dict[str, Any] | None:
     """Build an `$each` template that renames the fields of a list's items to match `item_schema`.
 
     Return None if a field is missing, or if no renaming is needed.
     """
-    fields = properties_of(wanted)
+    fields = get_properties(item_schema)
     template: dict[str, str] = {}
     for name in fields:
-        similar = [field_name for field_name in list_field.fields if set(words_of(name)) <= set(words_of(field_name))]
+        similar = [
+            field_name for field_name in list_field.item_fields if set(words_of(name)) <= set(words_of(field_name))
+        ]
         if not similar:
             return None
-        template[name] = step("$.item", min(similar, key=len))
+        template[name] = join_path("$.item", min(similar, key=len))
     if not template:
         return None
-    is_unchanged = all(value == step("$.item", name) for name, value in template.items()) and set(
-        list_field.fields
+    is_unchanged = all(value == join_path("$.item", name) for name, value in template.items()) and set(
+        list_field.item_fields
     ) == set(template)
     return None if is_unchanged else {"$each": list_field.path, "$make": template}
 
 
-class AnswerField(NamedTuple):
+class ResultField(NamedTuple):
     path: str
     name: str
-    around: str
+    parent_name: str
     is_list: bool
-    fields: tuple[str, ...] = ()
+    item_fields: tuple[str, ...] = ()
 
 
-def _fields_in(schema: Schema, path: str, around: str = "") -> Iterator[AnswerField]:
-    for name, value in properties_of(schema).items():
-        here = step(path, name)
+def _iter_schema_fields(schema: Schema, path: str, parent_name: str = "") -> Iterator[ResultField]:
+    for name, value in get_properties(schema).items():
+        field_path = join_path(path, name)
         if value.get("type") == "array":
             items = as_object(value.get("items"))
-            yield AnswerField(here, name, around, True, tuple(properties_of(items)))
-            yield from _fields_in(items, f"{here}[*]", name)
+            yield ResultField(field_path, name, parent_name, True, tuple(get_properties(items)))
+            yield from _iter_schema_fields(items, f"{field_path}[*]", name)
         else:
-            yield AnswerField(here, name, around, False)
-            yield from _fields_in(value, here, name)
+            yield ResultField(field_path, name, parent_name, False)
+            yield from _iter_schema_fields(value, field_path, name)
 
 
-def _observed_fields(tool: ListedTool) -> list[AnswerField]:
+def _list_observed_fields(tool: ListedTool) -> list[ResultField]:
     """Return the result fields recorded by `serve --observe`."""
-    return [AnswerField(path, *_last_names(path), False) for path in tool.seen.answers if path.startswith("$.result.")]
+    return [
+        ResultField(path, *_split_name_and_parent(path), False)
+        for path in tool.observed.answers
+        if path.startswith("$.result.")
+    ]
 
 
-def _last_names(path: str) -> tuple[str, str]:
+def _split_name_and_parent(path: str) -> tuple[str, str]:
     """Return ("id", "issue") for `$.result.json.issue.id`. The parent of a top-level field is ""."""
     names = re.findall(r"[\w-]+", path.replace("[*]", ""))
     if len(names) > 3:  # the first two are `result`, and `json` or `structuredContent`
@@ -335,45 +357,55 @@ def _last_names(path: str) -> tuple[str, str]:
 # ---- undo with the same tool -----------------------------------------------------------------------------------------
 
 
-def from_and_to(tool: ListedTool) -> tuple[str, str] | None:
+def find_move_parameters(tool: ListedTool) -> tuple[str, str] | None:
     """Return the names of the source and destination parameters, or None."""
-    pairs = [*_THERE_AND_BACK, *((word, "new_name") for word in tool.words)]
+    pairs = [*_SOURCE_DESTINATION_PAIRS, *((word, "new_name") for word in tool.name_words)]
     return next((pair for pair in pairs if set(pair) <= tool.parameters.keys()), None)
 
 
-def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
+def _guess_move_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
     """Undo a move or rename by swapping source and destination.
 
     A move may overwrite its destination, so that is read first if a suitable tool exists.
     """
-    pair = from_and_to(tool)
-    if pair is None or not _MOVES.intersection(tool.words):
+    pair = find_move_parameters(tool)
+    if pair is None or not _MOVE_VERBS.intersection(tool.name_words):
         return None
-    source, destination = (step("$.arguments", name) for name in pair)
-    others = {name: value for name, value in _passed(tool, tool).items() if name not in pair}
-    undo = UndoGuess(tool.name, {pair[0]: destination, pair[1]: source, **others})
-    for name in (*NAMES, pair[0]):
-        reader = _reader_of(set(tool.required) - set(pair) | {name}, set(), tools)
-        if reader is not None and name not in others:
-            return undo._replace(before=reader.name, before_arguments=_passed(tool, reader) | {name: destination})
-    return undo
+    source, destination = (join_path("$.arguments", name) for name in pair)
+    other_arguments = {name: value for name, value in _forward_arguments(tool, tool).items() if name not in pair}
+    guess = UndoGuess(tool.name, {pair[0]: destination, pair[1]: source, **other_arguments})
+    for name in (*IDENTIFIER_PARAMETERS, pair[0]):
+        reader = _find_reader(set(tool.required) - set(pair) | {name}, set(), tools)
+        if reader is not None and name not in other_arguments:
+            return guess._replace(
+                before=reader.name, before_arguments=_forward_arguments(tool, reader) | {name: destination}
+            )
+    return guess
 
 
-def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
+def _guess_write_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
     """Undo an overwrite by restoring the old value. Requires a tool that can read it."""
-    bodies = [name for name in tool.required if name in BODIES]
-    names = set(tool.required) - BODIES
-    things = set(tool.words) - _REPLACES
-    reader = _reader_of(names, things, tools) if len(bodies) == 1 and _REPLACES.intersection(tool.words) else None
+    content_parameters = [name for name in tool.required if name in CONTENT_PARAMETERS]
+    id_parameters = set(tool.required) - CONTENT_PARAMETERS
+    subject_words = set(tool.name_words) - _REPLACE_VERBS
+    reader = (
+        _find_reader(id_parameters, subject_words, tools)
+        if len(content_parameters) == 1 and _REPLACE_VERBS.intersection(tool.name_words)
+        else None
+    )
     if reader is None:
         return None
     removers = [
         other
         for other in tools.values()
-        if _REMOVES.intersection(other.words) and set(other.words) - _REMOVES == things and _takes(other, names)
+        if _REMOVE_VERBS.intersection(other.name_words)
+        and set(other.name_words) - _REMOVE_VERBS == subject_words
+        and _accepts(other, id_parameters)
     ]
     remove = None
     if removers:
-        remove = (removers[0].name, _passed(tool, removers[0]))
-    naming = _passed(tool, reader)
-    return UndoGuess(tool.name, {**naming, bodies[0]: "$.before.text"}, reader.name, naming, remove)
+        remove = (removers[0].name, _forward_arguments(tool, removers[0]))
+    id_arguments = _forward_arguments(tool, reader)
+    return UndoGuess(
+        tool.name, {**id_arguments, content_parameters[0]: "$.before.text"}, reader.name, id_arguments, remove
+    )

@@ -23,13 +23,13 @@ from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.fence.undo_plan import Values
+from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.mcp_proxy.transport.tool_hints import Schema, properties_of
+from epochfence.mcp_proxy.transport.tool_hints import Schema, get_properties
 from epochfence.protocol.events import ToolCall
 
-_ACCOUNTS = 16
-_KEEP_MS = 24 * 3600 * 1000
+_MAX_ACCOUNTS_CHECKED = 16
+_LEDGER_RETENTION_MS = 24 * 3600 * 1000
 
 
 class PerhapsRepeatedError(EpochfenceError):
@@ -51,9 +51,9 @@ class AccountKey(Key):
         tool: str,
         key: str,
         session: Session,
-        body: Values,
-        read_body: Callable[[bytes | None], Values],
-        is_in_use: Callable[[str], Awaitable[bool]],
+        body: CallValues,
+        read_body: Callable[[bytes | None], CallValues],
+        is_account_active: Callable[[str], Awaitable[bool]],
         schema: Schema,
     ) -> None:
         self._tool = tool
@@ -61,97 +61,113 @@ class AccountKey(Key):
         self._session = session
         self._body = body
         self._read_body = read_body
-        self._is_in_use = is_in_use
+        self._is_account_active = is_account_active
         self._account_name = session.account.name
-        self._entry = {"account": session.account.name, "lasting": session.account.lasting, "by": server.account}
-        self._has_chosen = False
+        self._ledger_entry = {
+            "account": session.account.name,
+            "lasting": session.account.stable_name,
+            "by": server.account,
+        }
+        self._is_resolved = False
         self._schema = schema
-        super().__init__(self.run_id(0), differences=self._differing_parameters, refuses_conflicts=True)
+        super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
 
-    def _differing_parameters(self, call: ToolCall) -> list[str]:
-        return differing_arguments(
+    def _find_differing_parameters(self, call: ToolCall) -> list[str]:
+        return find_differing_arguments(
             self._body["arguments"], self._read_body(call.arguments).get("arguments", {}), self._schema
         )
 
-    def _call_id(self, account: str, number: int) -> str:
-        return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
+    def _build_call_id(self, account: str, run_number: int) -> str:
+        return call_ids.for_business_key(self._tool, self._key, str(run_number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:
         """Return the call id of the key's n-th run in this account."""
-        return self._call_id(self._account_name, number)
+        return self._build_call_id(self._account_name, number)
 
     async def choose(self, calls: CallLog) -> None:
         """Select the call ids and check other accounts, before the call opens. Raises PerhapsRepeatedError."""
-        if self._has_chosen:
+        if self._is_resolved:
             return
-        self._has_chosen = True
-        others, _ = await asyncio.gather(self._enter(calls), self._keep_released_id(calls))
-        if others and await self._standing(calls, self._account_name) is None:
-            for other in others:
-                if (state := await self._standing(calls, other["account"])) is not None:
-                    await self._judge(calls, other, state)
+        self._is_resolved = True
+        other_entries, _ = await asyncio.gather(self._register_account(calls), self._use_legacy_ids_if_needed(calls))
+        if other_entries and await self._find_call_with_effect(calls, self._account_name) is None:
+            for entry in other_entries:
+                if (state := await self._find_call_with_effect(calls, entry["account"])) is not None:
+                    await self._reject_or_warn(calls, entry, state)
 
-    async def _keep_released_id(self, calls: CallLog) -> None:
+    async def _use_legacy_ids_if_needed(self, call_log: CallLog) -> None:
         """Switch to call ids without an account if a 0.2.0 call with this key may still be in effect."""
-        state = await find_run_with_effect(calls, partial(self._call_id, "")) if self._account_name else None
-        if state is not None and "account" not in parse_json_object(await _arguments_of(calls, state)):
+        state = await find_run_with_effect(call_log, partial(self._build_call_id, "")) if self._account_name else None
+        if state is not None and "account" not in parse_json_object(await _fetch_arguments(call_log, state)):
             self._account_name = ""
             self.first_id = self.run_id(0)
 
-    async def _enter(self, calls: CallLog) -> list[dict[str, Any]]:
+    async def _register_account(self, call_log: CallLog) -> list[dict[str, Any]]:
         """Add this account to the key's ledger, and return the latest entry of each other account."""
-        name = f"accounts/{self._call_id('', 0)}"
-        head = await calls.append(name, self._entry, expect=0, keep_ms=_KEEP_MS)
+        ledger_name = f"accounts/{self._build_call_id('', 0)}"
+        head = await call_log.append(ledger_name, self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
-        entries = [entry.fields for entry in await calls.read_records(head, max(head.count - _ACCOUNTS, 0))]
-        if self._entry in entries:
+        entries = [
+            entry.fields for entry in await call_log.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
+        ]
+        if self._ledger_entry in entries:
             # Already registered, so only extend the ledger's retention.
-            await calls.fetch_head(name, keep_ms=_KEEP_MS)
+            await call_log.fetch_head(ledger_name, keep_ms=_LEDGER_RETENTION_MS)
         else:
-            await calls.append(name, self._entry, keep_ms=_KEEP_MS)
-        others = {entry["account"]: entry for entry in entries if entry["account"] != self._entry["account"]}
-        return list(others.values())
+            await call_log.append(ledger_name, self._ledger_entry, keep_ms=_LEDGER_RETENTION_MS)
+        entry_by_account = {
+            entry["account"]: entry for entry in entries if entry["account"] != self._ledger_entry["account"]
+        }
+        return list(entry_by_account.values())
 
-    async def _standing(self, calls: CallLog, account: str) -> CallState | None:
-        newest = await fetch_newest_run(calls, self._call_id(account, 0))
-        state = await find_run_with_effect(calls, partial(self._call_id, account), newest)
-        return state if state is not None and await calls.may_have_effect(state.call_id) else None
+    async def _find_call_with_effect(self, call_log: CallLog, account: str) -> CallState | None:
+        newest_run_number = await fetch_newest_run(call_log, self._build_call_id(account, 0))
+        state = await find_run_with_effect(call_log, partial(self._build_call_id, account), newest_run_number)
+        return state if state is not None and await call_log.may_have_effect(state.call_id) else None
 
-    async def _judge(self, calls: CallLog, other: dict[str, Any], state: CallState) -> None:
+    async def _reject_or_warn(self, call_log: CallLog, other_entry: dict[str, Any], state: CallState) -> None:
         """Apply the rules in the module docstring to another account's call."""
         # Digests computed under different `account` settings are not comparable, so assume that they may match.
-        may_be_ours = other["lasting"] == self._entry["lasting"] or other["by"] != self._entry["by"]
-        is_equal = self._read_body(await _arguments_of(calls, state)).get("arguments") == self._body["arguments"]
-        if may_be_ours and is_equal and not await self._is_in_use(other["account"]):
+        may_be_same_account = (
+            other_entry["lasting"] == self._ledger_entry["lasting"] or other_entry["by"] != self._ledger_entry["by"]
+        )
+        has_same_arguments = (
+            self._read_body(await _fetch_arguments(call_log, state)).get("arguments") == self._body["arguments"]
+        )
+        if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry["account"]):
             raise PerhapsRepeatedError("a client with another token has made the same call")
-        if may_be_ours or is_equal:
+        if may_be_same_account or has_same_arguments:
             self._session.warn(
                 f"{self._tool} runs for a key that a client with other credentials has used ({state.call_id}). "
                 "If both have one account, it takes effect twice: see `account` in the config"
             )
 
-    async def require_same_environment(self, calls: CallLog, state: CallState) -> None:
+    async def require_same_environment(self, call_log: CallLog, state: CallState) -> None:
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
-        theirs = parse_json_object(await _arguments_of(calls, state)).get("environment", account.environment)
-        if self._entry["by"] is None and not account.owns(theirs):
+        call_environment = parse_json_object(await _fetch_arguments(call_log, state)).get(
+            "environment", account.environment
+        )
+        if self._ledger_entry["by"] is None and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
 
-def differing_arguments(ours: Values, theirs: Values, schema: Schema) -> list[str]:
+def find_differing_arguments(current: CallValues, previous: CallValues, schema: Schema) -> list[str]:
     """Return the names of the arguments that differ between two calls.
 
     An omitted argument equals its default. Parameters that the server has since added or removed are ignored.
     """
-    listed = properties_of(schema)
-    defaults = {name: parameter.get("default") for name, parameter in listed.items()}
-    added = {name for name in listed if name in (schema.get("required") or ()) and name not in theirs}
-    removed = theirs.keys() - ours.keys() - listed.keys() if listed else set()
-    return [name for name in find_differing_keys(defaults | ours, defaults | theirs) if name not in added | removed]
+    parameters = get_properties(schema)
+    defaults = {name: parameter.get("default") for name, parameter in parameters.items()}
+    added = {name for name in parameters if name in (schema.get("required") or ()) and name not in previous}
+    removed = previous.keys() - current.keys() - parameters.keys() if parameters else set()
+    return [
+        name for name in find_differing_keys(defaults | current, defaults | previous) if name not in added | removed
+    ]
 
 
-async def _arguments_of(calls: CallLog, state: CallState) -> bytes | None:
+async def _fetch_arguments(call_log: CallLog, state: CallState) -> bytes | None:
     if isinstance(state, Cancelled):
         return None
-    return (await calls.fetch_tool_call(state.call_id, state.incarnation)).arguments
+    return (await call_log.fetch_tool_call(state.call_id, state.incarnation)).arguments

@@ -21,11 +21,11 @@ from functools import lru_cache
 
 from epochfence.compat.mcp_proxy.stored_state import is_legacy_digest_ambiguous
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport.servers import Greeting, environment_for, headers_for
+from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environment, resolve_headers
 from epochfence.mcp_proxy.transport.session import Account
-from epochfence.mcp_proxy.transport.token_owners import claims_of, digest, user_in, without_digest
+from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest
 
-_OF_THE_PROCESS = re.compile(
+_PROCESS_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|OLDPWD|SHLVL|SHELL|LANG|LANGUAGE|LC_(ALL|CTYPE)|COLUMNS|LINES|WINDOWID|EDITOR|VISUAL"
     r"|PAGER|PS[1-4]|LS_COLORS|COLORTERM|COLORFGBG|TERM|TERM_PROGRAM(_VERSION)?|I?TERM_SESSION_ID|TMUX_PANE|GPG_TTY"
     r"|SSH_(TTY|CLIENT|CONNECTION|AUTH_SOCK|AGENT_PID)|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID|XDG_SESSION_ID"
@@ -34,7 +34,7 @@ _OF_THE_PROCESS = re.compile(
     r"|VSCODE_(PID|IPC_HOOK|IPC_HOOK_CLI|GIT_IPC_HANDLE)|CURSOR_TRACE_ID|CLAUDE_CODE_(SSE_PORT|SESSION_ID)"
     r"|XDG_STATE_HOME|EPOCHFENCE_\w+"
 )
-_NEVER_IN_A_NAME = re.compile(
+_VOLATILE_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
     r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
     r"|(TERM|TMUX|PYTHON|ZELLIJ|CLAUDECODE)\w*|\w+_(PID|PPID|TTY|TRACE_ID|STARTUP_ID|SESSION_ID|WINDOW_ID)"
@@ -43,76 +43,80 @@ _NEVER_IN_A_NAME = re.compile(
     r"|XAUTHORITY|SESSION_MANAGER|SECURITYSESSIONID"
 )
 """These often differ between terminal windows, so they never identify an account. Stored call ids depend on this."""
-_NAMES_AN_ACCOUNT = re.compile(
+_IDENTIFYING_VARIABLE = re.compile(
     r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
     r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
     re.IGNORECASE,
 )
-_IS_A_SECRET = re.compile(
+_SECRET_NAME = re.compile(
     r"(^|[_-])((API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?|AUTH(ORIZATION)?|COOKIE)([_-]|$)", re.IGNORECASE
 )
-_PASSWORD_IN_A_URL = re.compile(r"(://[^:/@]*):[^/]*@")
-_USER = "=user"
+_URL_PASSWORD = re.compile(r"(://[^:/@]*):[^/]*@")
+_USER_KEY = "=user"
 _DIGEST_BYTES = 8
 
 
-def account_of(server: ServerConfig, greeting: Greeting) -> Account:
+def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
     """Compute a client's account digests. Takes about 100 ms until cached. Raises ServerNotStartedError."""
-    variables = {**environment_for(server, greeting), "PWD": greeting.directory}
-    user = {_USER: greeting.user} if greeting.user else {}
+    variables = {**resolve_environment(server, handshake), "PWD": handshake.directory}
+    user = {_USER_KEY: handshake.user} if handshake.user else {}
 
-    def digest_with_user(values: dict[str, str]) -> str:
-        return _digest(server.name, _users(values) | user)
+    def hash_with_user(values: dict[str, str]) -> str:
+        return _hash_values(server.name, _replace_jwts_with_users(values) | user)
 
     if server.account is not None:
-        naming = {name: variables[name] for name in server.account if name in variables}
-        lasting = _digest(server.name, _users(naming) | _lasting(user))
-        return Account(digest_with_user(naming), digest_with_user(naming), lasting)
+        identifying = {name: variables[name] for name in server.account if name in variables}
+        stable_name = _hash_values(server.name, _replace_jwts_with_users(identifying) | _strip_secrets(user))
+        return Account(hash_with_user(identifying), hash_with_user(identifying), stable_name)
     if server.command is None:
-        naming = {name.lower(): value for name, value in headers_for(server, greeting).items()}
-        lasting = _digest(server.name, _lasting(naming | user))
-        return Account(digest_with_user(naming), digest_with_user(naming), lasting)
-    steady = {name: value for name, value in variables.items() if name == "PWD" or not _NEVER_IN_A_NAME.fullmatch(name)}
-    naming = {name: value for name, value in steady.items() if _NAMES_AN_ACCOUNT.search(name)}
-    relevant = {name: value for name, value in variables.items() if not _OF_THE_PROCESS.fullmatch(name)}
+        identifying = {name.lower(): value for name, value in resolve_headers(server, handshake).items()}
+        stable_name = _hash_values(server.name, _strip_secrets(identifying | user))
+        return Account(hash_with_user(identifying), hash_with_user(identifying), stable_name)
+    non_volatile = {
+        name: value for name, value in variables.items() if name == "PWD" or not _VOLATILE_VARIABLE.fullmatch(name)
+    }
+    identifying = {name: value for name, value in non_volatile.items() if _IDENTIFYING_VARIABLE.search(name)}
+    relevant = {name: value for name, value in variables.items() if not _PROCESS_VARIABLE.fullmatch(name)}
     return Account(
-        name=digest_with_user(naming),
-        environment=digest_with_user(relevant | {"=format": "5"}),
-        lasting=_digest(server.name, _lasting(naming)),
-        process=digest(json.dumps(_users(variables), sort_keys=True)),
-        released=None if is_legacy_digest_ambiguous(variables.keys() - steady.keys()) else digest_with_user(steady),
+        name=hash_with_user(identifying),
+        environment=hash_with_user(relevant | {"=format": "5"}),
+        stable_name=_hash_values(server.name, _strip_secrets(identifying)),
+        full_environment=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
+        legacy_environment=None
+        if is_legacy_digest_ambiguous(variables.keys() - non_volatile.keys())
+        else hash_with_user(non_volatile),
     )
 
 
-def _users(values: dict[str, str]) -> dict[str, str]:
+def _replace_jwts_with_users(values: dict[str, str]) -> dict[str, str]:
     """The client runs on this machine, so the claims are trusted without verification."""
-    return {name: _user_of(value) or value for name, value in values.items()}
+    return {name: _parse_jwt_user(value) or value for name, value in values.items()}
 
 
-def _user_of(value: str) -> str | None:
+def _parse_jwt_user(value: str) -> str | None:
     """Return the user named by a JWT (with or without "Bearer"), or None for any other value."""
-    claims = claims_of(value) or claims_of(f"Bearer {value}")
-    return None if not claims else user_in(claims)
+    claims = parse_jwt_claims(value) or parse_jwt_claims(f"Bearer {value}")
+    return None if not claims else derive_user_name(claims)
 
 
-def _lasting(values: dict[str, str]) -> dict[str, str]:
+def _strip_secrets(values: dict[str, str]) -> dict[str, str]:
     """Keep only what survives a token rotation: user names and non-secret values."""
-    lasting = {}
+    stable_values = {}
     for name, value in values.items():
-        user = value if name == _USER else _user_of(value)
+        user = value if name == _USER_KEY else _parse_jwt_user(value)
         if user:
-            lasting[name] = without_digest(user)
-        elif not _IS_A_SECRET.search(name):
-            lasting[name] = _PASSWORD_IN_A_URL.sub(r"\1@", value)
-    return lasting
+            stable_values[name] = strip_digest(user)
+        elif not _SECRET_NAME.search(name):
+            stable_values[name] = _URL_PASSWORD.sub(r"\1@", value)
+    return stable_values
 
 
-def _digest(server: str, values: dict[str, str]) -> str:
-    return "" if not values else slow_digest(server, json.dumps(values, sort_keys=True))
+def _hash_values(server_name: str, values: dict[str, str]) -> str:
+    return "" if not values else scrypt_digest(server_name, json.dumps(values, sort_keys=True))
 
 
 @lru_cache(maxsize=1_000)
-def slow_digest(server: str, text: str) -> str:
+def scrypt_digest(server_name: str, text: str) -> str:
     """Hash `text`, salted with the server's name so that all machines sharing a log get the same digest."""
-    salt = f"epochfence/{server}".encode()
+    salt = f"epochfence/{server_name}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()

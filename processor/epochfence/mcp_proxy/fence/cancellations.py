@@ -15,9 +15,9 @@ import re
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object
 
-_TIMEOUT = re.compile(
+_TIMEOUT_REASON = re.compile(
     r"(^|: )((the|mcp|request|tools?|call|client|context|operation|read|maximum|total|was aborted due to)[ /_])*"
     r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | for | while | waiting | \()",
     re.IGNORECASE,
@@ -25,10 +25,10 @@ _TIMEOUT = re.compile(
 """Matches SDK messages such as "Request timed out", but not a user's reason that merely mentions a deadline."""
 
 
-class CancellationStep(Enum):
+class CancellationAction(Enum):
     WAIT = "wait"
     SEND = "send the cancellation to the server"
-    GIVE_UP = "give the call up in the log"
+    ABORT = "give the call up in the log"
 
 
 class CancelledCall(NamedTuple):
@@ -37,34 +37,34 @@ class CancelledCall(NamedTuple):
     `waited_s` is the time since the cancellation was forwarded or, until then, since a client last waited for the call.
     """
 
-    is_sent: bool
+    is_cancellation_sent: bool
     is_timeout: bool
-    is_repeated: bool
-    blocks_a_call: bool
+    has_waiting_repeat: bool
+    is_blocking: bool
     waited_s: float
 
 
-def next_step(call: CancelledCall, linger_s: float, settle_s: float) -> CancellationStep:
-    patience_s = min(settle_s, linger_s) if call.blocks_a_call else linger_s
-    is_patience_over = call.waited_s >= patience_s
-    if call.is_sent:
-        return CancellationStep.GIVE_UP if is_patience_over else CancellationStep.WAIT
-    if call.is_repeated:
-        return CancellationStep.WAIT
-    if not call.is_timeout or is_patience_over:
-        return CancellationStep.SEND
-    return CancellationStep.WAIT
+def choose_action(call: CancelledCall, linger_s: float, settle_s: float) -> CancellationAction:
+    max_wait_s = min(settle_s, linger_s) if call.is_blocking else linger_s
+    has_wait_expired = call.waited_s >= max_wait_s
+    if call.is_cancellation_sent:
+        return CancellationAction.ABORT if has_wait_expired else CancellationAction.WAIT
+    if call.has_waiting_repeat:
+        return CancellationAction.WAIT
+    if not call.is_timeout or has_wait_expired:
+        return CancellationAction.SEND
+    return CancellationAction.WAIT
 
 
-def is_timeout(cancellation: Message) -> bool:
+def is_timeout(cancellation: RpcMessage) -> bool:
     """Whether the cancellation was caused by a client-side timeout rather than by a user."""
-    return _TIMEOUT.search(str(object_in(cancellation, "params").get("reason", ""))) is not None
+    return _TIMEOUT_REASON.search(str(get_object(cancellation, "params").get("reason", ""))) is not None
 
 
-def only_confirms_cancellation(answer: ServerAnswer) -> bool:
+def is_cancellation_ack(response: ServerResponse) -> bool:
     """Whether this is the error with which Python SDK 1.x immediately acknowledges every cancellation.
 
     It proves nothing: the tool may already have taken effect, or may still be running in a thread.
     """
-    error = object_in(answer.message, "error")
+    error = get_object(response.message, "error")
     return error.get("code") == 0 and error.get("message") == "Request cancelled"

@@ -17,12 +17,12 @@ from typing import Any
 
 from epochfence.calls import Tool
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence.undo_plan import Values
-from epochfence.mcp_proxy.json_paths import MISSING, fill, uses
-from epochfence.mcp_proxy.transport.session import PERSON_S
+from epochfence.mcp_proxy.fence.undo_plan import CallValues
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template, uses_root
+from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
-_PAUSE_MS = PERSON_S * 1000
-FINISH_S = 24 * 3600
+_MAX_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
+FINISH_TIMEOUT_S = 24 * 3600
 """How long the runtime waits for a call with `in_doubt = "finish"` before fencing it. A later result is still kept."""
 
 
@@ -34,7 +34,7 @@ class PausingTool(Tool):
     locks.
     """
 
-    pause_ms: int = _PAUSE_MS
+    pause_ms: int = _MAX_PAUSE_MS
 
     @property
     def quiet_ms(self) -> int:
@@ -53,60 +53,60 @@ class PausingTool(Tool):
         """Return a call's timeout without and with the pause, even if the config has changed since it opened."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        pause_ms = FINISH_S * 1000 if timeout_in_log_ms > FINISH_S * 1000 else _PAUSE_MS
+        pause_ms = FINISH_TIMEOUT_S * 1000 if timeout_in_log_ms > FINISH_TIMEOUT_S * 1000 else _MAX_PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
 
 
-def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
+def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
     """Return the timing and `in_doubt` keyword arguments for a `PausingTool`."""
-    pause_ms = FINISH_S * 1000 if tool.in_doubt == "finish" else _PAUSE_MS
+    pause_ms = FINISH_TIMEOUT_S * 1000 if tool.in_doubt == "finish" else _MAX_PAUSE_MS
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
-        "settle_ms": int(settle_s_of(server, tool) * 1000),
+        "settle_ms": int(get_settle_s(server, tool) * 1000),
         "linger_ms": int(server.linger_s * 1000),
         "pause_ms": pause_ms,
         "in_doubt": tool.in_doubt,
     }
 
 
-def settle_s_of(server: ServerConfig, tool: ToolConfig) -> float:
+def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
     """Return how long a call without a response may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
-def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
+def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
     """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result.
 
     Calls with the same target must not run concurrently, because undoing one would remove the other's effect.
     """
-    undo, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
-    if undo is None or uses(template, "result"):
+    undo_tool, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
+    if undo_tool is None or uses_root(template, "result"):
         return None
-    known = {name: value for name, value in template.items() if not uses(value, "before")}
-    return digest_of([undo, fill(known, body), body.get("account")])
+    request_template = {name: value for name, value in template.items() if not uses_root(value, "before")}
+    return hash_normalized([undo_tool, fill_template(request_template, body), body.get("account")])
 
 
-def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
+def compute_target(name: str, tool: ToolConfig, body: CallValues) -> bytes:
     """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same target."""
-    return undo_target(tool, body) or digest_of([name, body.get("arguments"), body.get("account")])
+    return compute_undo_target(tool, body) or hash_normalized([name, body.get("arguments"), body.get("account")])
 
 
-def call_digest(tool: str, arguments: dict[str, Any]) -> str:
+def hash_call(tool: str, arguments: dict[str, Any]) -> str:
     """Return a digest that matches only for identical calls. Python's `==` would treat `true` and 1 as equal."""
     return hashlib.sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
 
 
-def digest_of(value: Any) -> bytes:
+def hash_normalized(value: Any) -> bytes:
     """Hash a JSON value, treating 7, 7.0 and "7" as equal because many servers accept all three."""
-    return hashlib.sha256(json.dumps(_plain(value), sort_keys=True).encode()).digest()
+    return hashlib.sha256(json.dumps(_normalize(value), sort_keys=True).encode()).digest()
 
 
-def _plain(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _plain(part) for name, part in value.items()}
+        return {name: _normalize(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_plain(part) for part in value]
+        return [_normalize(item) for item in value]
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if value is None or value is MISSING:

@@ -18,18 +18,18 @@ from epochfence.calls.run_state import Run
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import cancellations, server_errors
-from epochfence.mcp_proxy.fence.accounts import slow_digest
-from epochfence.mcp_proxy.fence.bodies import Bodies
-from epochfence.mcp_proxy.fence.call_order import PlaceInLine
-from epochfence.mcp_proxy.fence.cancellations import CancellationStep, CancelledCall
-from epochfence.mcp_proxy.fence.core_terms import FINISH_S, call_digest, settle_s_of
+from epochfence.mcp_proxy.fence.accounts import scrypt_digest
+from epochfence.mcp_proxy.fence.bodies import BodyStore
+from epochfence.mcp_proxy.fence.call_order import SendTicket
+from epochfence.mcp_proxy.fence.cancellations import CancellationAction, CancelledCall
+from epochfence.mcp_proxy.fence.core_terms import FINISH_TIMEOUT_S, get_settle_s, hash_call
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S
-from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, is_id, to_line
+from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
+from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
-_TICK_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
 class FinishingCall(ProxiedCall):
@@ -38,18 +38,18 @@ class FinishingCall(ProxiedCall):
     def __init__(
         self,
         session: Session,
-        request: Message,
+        request: RpcMessage,
         line: bytes,
         tool: ToolConfig,
         server: ServerConfig,
         is_blocking: Callable[[ProxiedCall], bool],
-        place_in_line: PlaceInLine,
+        ticket: SendTicket,
     ) -> None:
         super().__init__(session, request, line, tool, server)
-        self.settle_s = settle_s_of(server, tool)
+        self.settle_s = get_settle_s(server, tool)
         self._is_blocking = is_blocking
-        self.place_in_line = place_in_line
-        self.came_s = asyncio.get_running_loop().time()
+        self.ticket = ticket
+        self.received_at_s = asyncio.get_running_loop().time()
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
         """A hook that receives the call id once the call is open. If it replies to the client, nothing is sent."""
         self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -57,20 +57,22 @@ class FinishingCall(ProxiedCall):
         self.repeats: list[FinishingCall] = []
         self.is_repeat = False
         """True while this call is waiting for an identical one."""
-        self.is_told_to_wait = False
+        self.was_reported_pending = False
         """Whether the model was informed that this call is still running, or that its outcome is unknown."""
         self.has_task_handle = False
         """Whether the client received an MCP task handle, and so polls the server for the result itself."""
-        self.cancellation: Message | None = None
+        self.cancellation: RpcMessage | None = None
         self.is_cancellation_sent = False
-        self._waits_since_s = 0.0
-        self._ticking: asyncio.TimerHandle | None = None
+        self._wait_started_s = 0.0
+        self._cancellation_timer: asyncio.TimerHandle | None = None
 
     @cached_property
     def digests(self) -> list[str]:
         """The digests that identify an identical call. The first is stored, so it uses scrypt if it covers a secret."""
-        plain = call_digest(self.name, self.arguments)
-        return [plain] if self.secrets.arguments == self.arguments else [slow_digest(self.server.name, plain), plain]
+        digest = hash_call(self.name, self.arguments)
+        return (
+            [digest] if self.secrets.arguments == self.arguments else [scrypt_digest(self.server.name, digest), digest]
+        )
 
     @cached_property
     def delivery(self) -> Delivery:
@@ -78,169 +80,169 @@ class FinishingCall(ProxiedCall):
         return Delivery(
             self.identity.first_id,
             f"{self.server.name}/{self.name}",
-            self.came_s,
+            self.received_at_s,
             digest=self.digests[0],
             environment=self.session.account.environment,
-            lasting=self.session.account.lasting,
+            lasting=self.session.account.stable_name,
             timeout_ms=int(self.tool.timeout_s * 1000),
             client=ref(self.session),
         )
 
     async def pass_through(self) -> None:
         """Forward a call that turned out not to need fencing, in order. The response goes straight to the client."""
-        await self.place_in_line.wait_for_turn()
-        self.place_in_line.leave()
+        await self.ticket.wait_for_turn()
+        self.ticket.release()
         if not self.reply.done():
             self.reply.set_result(None)
-            await self.session.pass_on(self.request, self.line)
+            await self.session.forward_to_server(self.request, self.line)
 
-    async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
+    async def execute(self, body_store: BodyStore, running: RunningCall) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
         # On a log without ledgers the runtime cannot finish calls, so extend the deadline instead.
         if not running.run.tool.finishes:
-            running.run.extend_deadline(FINISH_S)
+            running.run.extend_deadline(FINISH_TIMEOUT_S)
         try:
             if self.before_sending is not None:
                 await self.before_sending(running.call_id)
         except EpochfenceError as error:
-            self.tell(self.not_started(str(error)))
-        await self.place_in_line.wait_for_turn()
-        self.place_in_line.leave()
-        return await super().execute(bodies, running)
+            self.send_reply(self.describe_not_started(str(error)))
+        await self.ticket.wait_for_turn()
+        self.ticket.release()
+        return await super().execute(body_store, running)
 
-    async def _ask_server(self, run: Run) -> ServerAnswer:
-        assert self.in_core is not None
+    async def _call_server(self, run: Run) -> ServerResponse:
+        assert self.runtime_call is not None
         # Disable the runtime's retries: only the model may resend a request.
-        self.in_core.detach_finishing_call()
+        self.runtime_call.detach_finishing_call()
         self.delivery.call_id = run.call_id
         self.delivery.arguments = self.bodies[0]
         self.started.set_result(None)
         token = self.meta.get("progressToken")
-        if is_id(token):
-            self.session.on_progress[token] = self._show_progress_to_repeats
+        if is_valid_id(token):
+            self.session.on_progress[token] = self._forward_progress_to_repeats
         try:
-            answer = await self.session.request(self.request, self.line)
+            response = await self.session.request(self.request, self.line)
         finally:
-            if is_id(token) and self.session.on_progress.get(token) == self._show_progress_to_repeats:
+            if is_valid_id(token) and self.session.on_progress.get(token) == self._forward_progress_to_repeats:
                 del self.session.on_progress[token]
-        if is_handle(answer):
-            return await self._follow_task(answer)
-        return answer
+        if is_task_handle(response):
+            return await self._follow_task(response)
+        return response
 
-    def _end_waiting(self) -> None:
+    def _stop_waiting_for_server(self) -> None:
         """Also restart the deadline, because a lost request may take effect for another `timeout_s`."""
         if self.run is not None and self.run.tool.finishes:
             self.run.restart_timeout(self.tool.timeout_s)
-            has_lost_client = self.is_cancelled or self.is_told_to_wait or bool(self.repeats)
-            if self.has_succeeded and (has_lost_client or not self.session.presence.reads(self.request["id"])):
+            has_lost_client = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
+            if self.has_succeeded and (has_lost_client or not self.session.presence.is_reading(self.request["id"])):
                 # Move the deadline into the past, so that a success that missed its client is recorded as late.
                 self.run.extend_deadline(-self.tool.timeout_s - 1)
-        super()._end_waiting()
+        super()._stop_waiting_for_server()
 
-    def _show_progress_to_repeats(self, notification: Message) -> None:
+    def _forward_progress_to_repeats(self, notification: RpcMessage) -> None:
         """Many clients reset their timeout on each progress notification."""
         for repeat in self.repeats:
             token = repeat.meta.get("progressToken")
             if token is not None and not repeat.reply.done():
                 params = notification["params"] | {"progressToken": token}
-                repeat.session.say_soon(to_line(notification | {"params": params}))
+                repeat.session.send_to_client_nowait(to_line(notification | {"params": params}))
 
-    async def _follow_task(self, handle: ServerAnswer) -> ServerAnswer:
+    async def _follow_task(self, handle: ServerResponse) -> ServerResponse:
         """Pass an MCP task's handle to the client, and wait for the task's result so that it can be logged."""
         task = ServerTask(self.session, handle)
-        self.session.note_task(task.task_id, is_free=True)
+        self.session.set_task_routing(task.task_id, is_passthrough=True)
         self.has_task_handle = not self.reply.done()
-        self.tell(handle.line)
-        return await task.follow()
+        self.send_reply(handle.line)
+        return await task.poll_until_finished()
 
     @property
     def had_no_effect(self) -> bool:
         """Excludes cancellation acknowledgements and upstream timeouts, after which the tool may still be running."""
-        if self.answer is None:
+        if self.response is None:
             return False
-        if cancellations.only_confirms_cancellation(self.answer) or server_errors.is_timeout_of_a_bridge(self.answer):
+        if cancellations.is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):
             return False
         return super().had_no_effect
 
     @property
-    def evident_fate(self) -> EffectStatus | None:
+    def proven_status(self) -> EffectStatus | None:
         """The status that the response proves regardless of the log. A success is final only if there is no undo."""
         if self.had_no_effect:
             return EffectStatus.FAILED
         return EffectStatus.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
 
     @property
-    def has_only_a_doubtful_error(self) -> bool:
+    def has_ambiguous_error(self) -> bool:
         """Whether the server returned an error that leaves the effect in doubt, and no undo will follow."""
-        if self.answer is None or self.answer.is_lost or self.tool.has_undo:
+        if self.response is None or self.response.is_lost or self.tool.has_undo:
             return False
         return not self.has_succeeded and not self.had_no_effect
 
-    def seems_given_up_for(self, later: "FinishingCall") -> bool:
+    def appears_abandoned(self, later_call: "FinishingCall") -> bool:
         """Whether, as `later_call` arrives, the client seems to have dropped this call without cancelling it."""
         if self.reply.done():
             return False
-        if not self.session.presence.reads(self.request["id"]):
+        if not self.session.presence.is_reading(self.request["id"]):
             return True
-        is_same_client = later.session is self.session and not self.session.has_many_clients
-        return is_same_client and later.came_s - self.came_s >= ONE_TURN_S
+        is_same_client = later_call.session is self.session and not self.session.is_shared
+        return is_same_client and later_call.received_at_s - self.received_at_s >= TURN_WINDOW_S
 
-    def cancel(self, cancellation: Message | None) -> None:
+    def cancel(self, cancellation: RpcMessage | None) -> None:
         """Release the client. A call that has started keeps running; any other will never start."""
         if self.reply.done():
             return
         self.is_cancelled = True
         self.reply.set_result(None)
         self.cancellation = cancellation
-        self.restart_patience()
+        self.restart_cancellation_timer()
 
     @contextmanager
-    def repeating(self, first: "FinishingCall | None") -> Iterator[None]:
+    def waiting_as_repeat(self, original: "FinishingCall | None") -> Iterator[None]:
         """Mark this call as waiting for an identical one. Pass `original` if this is a retry of a local call."""
         self.is_repeat = True
-        self.place_in_line.leave()
-        if first is not None:
-            first.repeats.append(self)
+        self.ticket.release()
+        if original is not None:
+            original.repeats.append(self)
         try:
             yield
         finally:
             self.is_repeat = False
-            if first is not None:
-                first.repeats.remove(self)
-                first.take_cancellation_of(self)
+            if original is not None:
+                original.repeats.remove(self)
+                original.inherit_cancellation(self)
 
-    def take_cancellation_of(self, repeat: "FinishingCall") -> None:
+    def inherit_cancellation(self, repeat: "FinishingCall") -> None:
         """Handle a repeat that stopped waiting. A user who cancels the repeat means to cancel this call."""
         if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
             params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
             self.cancellation = repeat.cancellation | {"params": params}
         if not self.is_cancellation_sent:
-            self.restart_patience()
+            self.restart_cancellation_timer()
 
-    def restart_patience(self) -> None:
-        self._waits_since_s = asyncio.get_running_loop().time()
-        self._tick()
+    def restart_cancellation_timer(self) -> None:
+        self._wait_started_s = asyncio.get_running_loop().time()
+        self._poll_cancellation()
 
-    def _tick(self) -> None:
+    def _poll_cancellation(self) -> None:
         """Forward the cancellation or stop waiting if either is due, and schedule the next check."""
-        if self._ticking is not None:
-            self._ticking.cancel()
-        if self.cancellation is None or self.run is None or self.waiting_ended.done():
+        if self._cancellation_timer is not None:
+            self._cancellation_timer.cancel()
+        if self.cancellation is None or self.run is None or self.server_wait_done.done():
             return
         loop = asyncio.get_running_loop()
-        facts = CancelledCall(
-            is_sent=self.is_cancellation_sent,
+        state = CancelledCall(
+            is_cancellation_sent=self.is_cancellation_sent,
             is_timeout=cancellations.is_timeout(self.cancellation),
-            is_repeated=bool(self.repeats),
-            blocks_a_call=self._is_blocking(self),
-            waited_s=loop.time() - self._waits_since_s,
+            has_waiting_repeat=bool(self.repeats),
+            is_blocking=self._is_blocking(self),
+            waited_s=loop.time() - self._wait_started_s,
         )
-        step = cancellations.next_step(facts, self.server.linger_s, self.settle_s)
-        if step is CancellationStep.GIVE_UP:
-            self._end_waiting()
+        action = cancellations.choose_action(state, self.server.linger_s, self.settle_s)
+        if action is CancellationAction.ABORT:
+            self._stop_waiting_for_server()
             return
-        if step is CancellationStep.SEND:
+        if action is CancellationAction.SEND:
             self.session.send_cancellation(self.cancellation)
             self.is_cancellation_sent = True
-            self._waits_since_s = loop.time()
-        self._ticking = loop.call_later(_TICK_S, self._tick)
+            self._wait_started_s = loop.time()
+        self._cancellation_timer = loop.call_later(_POLL_INTERVAL_S, self._poll_cancellation)

@@ -15,15 +15,17 @@ import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from epochfence.mcp_proxy.fence.server_errors import error_of, never_ran
-from epochfence.mcp_proxy.fence.server_wording import pattern_for, says_nothing_is_there
-from epochfence.mcp_proxy.json_paths import text_of
+from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
+from epochfence.mcp_proxy.fence.server_wording import build_message_pattern, looks_like_not_found
+from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.messages import ServerResponse
 
-_FAILURE = r"(?i)\A\W*(error|failed|cannot|could not)\b"
-_BARE_NOTICE = r"(?i)(not[ _]?found|null|nil|none|undefined)?"
-_NOTICE = r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\w+ ){1,2}found|no results?)( \w+){0,4}"
+_FAILURE_PREFIX = r"(?i)\A\W*(error|failed|cannot|could not)\b"
+_BARE_NOT_FOUND = r"(?i)(not[ _]?found|null|nil|none|undefined)?"
+_NOT_FOUND_SENTENCE = (
+    r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\w+ ){1,2}found|no results?)( \w+){0,4}"
+)
 
 
 class Evidence(Enum):
@@ -32,19 +34,23 @@ class Evidence(Enum):
     UNKNOWN = auto()
 
 
-class Lookup(NamedTuple):
+class LookupExchange(NamedTuple):
     arguments: dict[str, Any]
-    answer: ServerAnswer
+    response: ServerResponse
 
     @property
     def is_error(self) -> bool:
-        return error_of(self.answer) is not None
+        return get_error_text(self.response) is not None
 
     @property
     def text(self) -> str:
         """The error message, the result's text, or else its data as JSON."""
-        result = self.answer.result
-        return error_of(self.answer) or text_of(result) or json.dumps(result.get("structuredContent") or _media(result))
+        result = self.response.result
+        return (
+            get_error_text(self.response)
+            or get_result_text(result)
+            or json.dumps(result.get("structuredContent") or _get_media_parts(result))
+        )
 
     @property
     def data(self) -> Any:
@@ -55,86 +61,88 @@ class Lookup(NamedTuple):
             return None
         return parsed if isinstance(parsed, dict | list) else None
 
-    def is_only(self, notice: str) -> bool:
+    def consists_of(self, pattern: str) -> bool:
         """Whether the entire text matches `pattern`, ignoring punctuation and echoed arguments."""
         text = self.text
         for value in self.arguments.values():
             text = re.sub(rf"(?<!\w){re.escape(str(value))}(?!\w)", " ", text)
-        return matches(notice, " ".join(re.findall(r"\w+", text) or re.findall(r"\w+", self.text)), whole=True)
+        return matches(pattern, " ".join(re.findall(r"\w+", text) or re.findall(r"\w+", self.text)), fullmatch=True)
 
     @property
-    def reads_as_nothing(self) -> bool:
+    def is_empty_or_not_found(self) -> bool:
         """True for a message such as "Ticket A1 not found", and for JSON with only empty values."""
         is_empty = self.data is not None and not self.is_error and _is_empty(self.data)
-        return is_empty or self.is_only(_BARE_NOTICE) or self.is_only(_NOTICE)
+        return is_empty or self.consists_of(_BARE_NOT_FOUND) or self.consists_of(_NOT_FOUND_SENTENCE)
 
-    def is_like(self, control: "Lookup") -> bool:
+    def matches_control(self, control: "LookupExchange") -> bool:
         """Whether both responses are equal, ignoring echoed arguments and, outside JSON, numbers."""
         expected = control.text
-        for name, made_up in control.arguments.items():
-            expected = expected.replace(str(made_up), str(self.arguments[name]))
-        pattern = pattern_for(expected, {}, any_number=control.data is None)
-        return self.is_error == control.is_error and matches(pattern, self.text, whole=True)
+        for name, fake_value in control.arguments.items():
+            expected = expected.replace(str(fake_value), str(self.arguments[name]))
+        pattern = build_message_pattern(expected, {}, any_number=control.data is None)
+        return self.is_error == control.is_error and matches(pattern, self.text, fullmatch=True)
 
 
-def declared_evidence(absent: str | None, lookup: Lookup) -> Evidence | None:
+def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Evidence | None:
     """Classify a response by the configured `lookup_absent` pattern. Return None if a control is needed."""
-    answer = lookup.answer
-    if never_ran(answer) or answer.is_lost or answer.result.get("resultType") == "input_required":
+    response = lookup.response
+    if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return Evidence.UNKNOWN
-    if absent is None:
+    if absent_pattern is None:
         return None
-    text = error_of(answer) or text_of(answer.result)
-    if not matches(absent, text, if_slow=True):
+    text = get_error_text(response) or get_result_text(response.result)
+    if not matches(absent_pattern, text, if_slow=True):
         return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
     # The two matches disagree only if the pattern timed out.
-    if not matches(absent, text):
+    if not matches(absent_pattern, text):
         return Evidence.UNKNOWN
-    if lookup.is_error or matches(absent, text, whole=True):
+    if lookup.is_error or matches(absent_pattern, text, fullmatch=True):
         return Evidence.ABSENT
     return None
 
 
-def compared_evidence(lookup: Lookup, control: Lookup | None, *, matches_config: bool) -> Evidence:
+def classify_by_control(
+    lookup: LookupExchange, control: LookupExchange | None, *, matches_absent_pattern: bool
+) -> Evidence:
     """Apply the rules in the module docstring. `control` is None if no argument can be randomized."""
-    if control is None or (control.is_error and not says_nothing_is_there(control.text)):
-        return _without_control(lookup, matches_config=matches_config)
-    if lookup.is_like(control):
-        if control.text == lookup.text and _names_the_thing(lookup, control):
+    if control is None or (control.is_error and not looks_like_not_found(control.text)):
+        return _classify_without_control(lookup, matches_absent_pattern=matches_absent_pattern)
+    if lookup.matches_control(control):
+        if control.text == lookup.text and _control_mentions_real_name(lookup, control):
             return Evidence.PRESENT
-        if matches_config or lookup.reads_as_nothing:
+        if matches_absent_pattern or lookup.is_empty_or_not_found:
             return Evidence.ABSENT
         return Evidence.UNKNOWN
-    if lookup.is_error or matches_config or matches(_FAILURE, lookup.text):
+    if lookup.is_error or matches_absent_pattern or matches(_FAILURE_PREFIX, lookup.text):
         return Evidence.UNKNOWN
     if lookup.data is not None:
-        is_a_record = _shape(lookup.data) != _shape(control.data) and not _is_empty(lookup.data)
+        is_record = _get_shape(lookup.data) != _get_shape(control.data) and not _is_empty(lookup.data)
         # This may be an empty listing of a container that exists, whereas the control's container does not.
         if control.data is None and "[]" in lookup.text:
-            is_a_record &= all(str(name) in lookup.text for name in lookup.arguments.values())
+            is_record &= all(str(name) in lookup.text for name in lookup.arguments.values())
     else:
-        is_a_record = not says_nothing_is_there(lookup.text)
-    return Evidence.PRESENT if is_a_record else Evidence.UNKNOWN
+        is_record = not looks_like_not_found(lookup.text)
+    return Evidence.PRESENT if is_record else Evidence.UNKNOWN
 
 
-def _without_control(lookup: Lookup, *, matches_config: bool) -> Evidence:
+def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern: bool) -> Evidence:
     """Without a control, only a bare "not found" or the configured pattern proves absence."""
-    if matches_config or lookup.is_only(_BARE_NOTICE):
+    if matches_absent_pattern or lookup.consists_of(_BARE_NOT_FOUND):
         return Evidence.ABSENT
-    if lookup.is_error or lookup.reads_as_nothing or says_nothing_is_there(lookup.text):
+    if lookup.is_error or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
         return Evidence.UNKNOWN
     return Evidence.PRESENT
 
 
-def _names_the_thing(lookup: Lookup, control: Lookup) -> bool:
+def _control_mentions_real_name(lookup: LookupExchange, control: LookupExchange) -> bool:
     """The control request did not contain the real name, so a server that returns it must have stored it."""
     names = [str(value) for key, value in lookup.arguments.items() if control.arguments[key] != value]
-    if control.is_error or (control.data is None and control.reads_as_nothing):
+    if control.is_error or (control.data is None and control.is_empty_or_not_found):
         return False
     return any(not name.isdigit() and re.search(rf"(?<!\w){re.escape(name)}(?!\w)", control.text) for name in names)
 
 
-def _media(result: dict[str, Any]) -> list[Any]:
+def _get_media_parts(result: dict[str, Any]) -> list[Any]:
     return [part for part in result.get("content") or [] if part != {"type": "text", "text": ""}]
 
 
@@ -142,8 +150,8 @@ def _is_empty(data: Any) -> bool:
     return all(map(_is_empty, data.values())) if isinstance(data, dict) else not data
 
 
-def _shape(data: Any) -> Any:
+def _get_shape(data: Any) -> Any:
     """Reduce JSON to its keys and whether each value is empty, so that request ids and timestamps are ignored."""
     if isinstance(data, dict):
-        return {name: _shape(value) for name, value in data.items()}
+        return {name: _get_shape(value) for name, value in data.items()}
     return bool(data)

@@ -22,36 +22,40 @@ from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import core_terms
 from epochfence.mcp_proxy.fence.account_keys import AccountKey
-from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
+from epochfence.mcp_proxy.fence.bodies import BodyStore, try_encode_canonical
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
-from epochfence.mcp_proxy.fence.resources import resources_of
-from epochfence.mcp_proxy.fence.secret_masking import Secrets
-from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
-from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
-from epochfence.mcp_proxy.json_paths import MISSING, fill
+from epochfence.mcp_proxy.fence.resources import compute_resource_names
+from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
+from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
+from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.tasks import RunningTasks, first_of
 from epochfence.wire.jsonl import canonical_json
 
-_ESCAPED = 6
+_LEDGER_EXPANSION_FACTOR = 6
 """JSON escaping in a ledger entry can turn one character into six bytes."""
 
 
-def why_key_is_unfit(call: ProxiedCall) -> str | None:
+def find_key_problem(call: ProxiedCall) -> str | None:
     """Return a message if the tool has a `key`, but the request has no valid value for it."""
-    key = _key_of(call)
+    key = _extract_key(call)
     if key is MISSING:
         return f"it needs {call.tool.key}, which tells it from others"
-    if key is not None and as_canonical(key) is None:
+    if key is not None and try_encode_canonical(key) is None:
         return f"its {call.tool.key} is not valid JSON"
     return None
 
 
-def _key_of(call: ProxiedCall) -> object:
+def _extract_key(call: ProxiedCall) -> object:
     """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
-    return None if call.tool.key is None else fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
+    return (
+        None
+        if call.tool.key is None
+        else fill_template(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
+    )
 
 
 class CallOpener:
@@ -59,87 +63,91 @@ class CallOpener:
 
     def __init__(
         self,
-        calls: Calls,
-        bodies: Bodies,
-        undoer: Undoer,
-        daemon: str,
-        on_tool_end: Callable[[ProxiedCall], None],
+        runtime: Calls,
+        body_store: BodyStore,
+        undoer: McpUndoer,
+        daemon_name: str,
+        on_tool_finished: Callable[[ProxiedCall], None],
     ) -> None:
-        self._calls = calls
-        self._bodies = bodies
+        self._runtime = runtime
+        self._body_store = body_store
         self._undoer = undoer
-        self._daemon = daemon
-        self._on_tool_end = on_tool_end
-        self._late_ends = RunningTasks()
+        self._daemon_name = daemon_name
+        self._on_tool_finished = on_tool_finished
+        self._late_outcome_tasks = RunningTasks()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
-        self._last_session_with_key: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        self._session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
         """The session that most recently made a keyed call, for each account."""
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
         """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
         account = call.session.account
-        body = values_of_request(call.tool, call.secrets.arguments, call.meta)
-        body |= {"by": self._daemon, "request": next(self._request_names)}
+        body = build_request_values(call.tool, call.secrets.arguments, call.meta)
+        body |= {"by": self._daemon_name, "request": next(self._request_names)}
         body |= {"account": account.name, "environment": account.environment}
         if call.tool.unlogged:
-            call.sent.mask = call.secrets.mask
-        self._undoer.sent[body["request"]] = call.sent
+            call.request_state.mask = call.secrets.mask
+        self._undoer.request_states[body["request"]] = call.request_state
         values = {"arguments": call.arguments, "meta": call.meta}
-        call.resources = resources_of(server.name, account.name, call.tool, values)
-        key = _key_of(call)
+        call.resources = compute_resource_names(server.name, account.name, call.tool, values)
+        key = _extract_key(call)
         if key is None:
-            return await self._run_as(call.identity, call, tool, body)
-        self._last_session_with_key[account.name] = call.session
-        is_in_use = partial(self._is_in_use, server)
-        schema = call.session.tools.get(call.name, ListedTool(call.name)).takes
-        read_body = partial(self._masked_body, call)
-        identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, read_body, is_in_use, schema)
+            return await self._run_with_identity(call.identity, call, tool, body)
+        self._session_by_account[account.name] = call.session
+        is_account_active = partial(self._is_account_active, server)
+        schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
+        read_body = partial(self._decode_and_mask, call)
+        identity = AccountKey(
+            server, tool.name, canonical_json(key), call.session, body, read_body, is_account_active, schema
+        )
         try:
-            ended = await self._run_as(identity, call, tool, body)
+            call_result = await self._run_with_identity(identity, call, tool, body)
         except KeyConflictError as error:
-            await self._end_repetition(call, identity, error.earlier)
+            await self._handle_duplicate_key(call, identity, error.earlier)
             raise
-        if isinstance(ended.outcome, Committed) and ended.run is None:
-            await self._end_repetition(call, identity, ended.outcome)
-        return ended
+        if isinstance(call_result.outcome, Committed) and call_result.run is None:
+            await self._handle_duplicate_key(call, identity, call_result.outcome)
+        return call_result
 
-    def _masked_body(self, call: ProxiedCall, stored: bytes | None) -> Values:
+    def _decode_and_mask(self, call: ProxiedCall, stored: bytes | None) -> CallValues:
         """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
-        body = self._bodies.whole(stored)
+        body = self._body_store.decode(stored)
         if "arguments" in body and body["arguments"] != call.secrets.arguments:
-            listed = call.session.tools.get(call.name)
-            body["arguments"] = Secrets(call.server, call.tool, listed, body["arguments"]).arguments
+            listed_tool = call.session.tools.get(call.name)
+            body["arguments"] = SecretMasker(call.server, call.tool, listed_tool, body["arguments"]).arguments
         return body
 
-    async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: CallState) -> None:
+    async def _handle_duplicate_key(self, call: ProxiedCall, identity: AccountKey, earlier_state: CallState) -> None:
         """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
         # The duplicate has its own body files, which should expire with the earlier call.
-        await self._bodies.note_call(earlier.call_id, *call.bodies)
-        await identity.require_same_environment(self._calls.log, earlier)
+        await self._body_store.add_references(earlier_state.call_id, *call.bodies)
+        await identity.require_same_environment(self._runtime.log, earlier_state)
 
-    async def _is_in_use(self, server: ServerConfig, account: str) -> bool:
+    async def _is_account_active(self, server: ServerConfig, account: str) -> bool:
         """Whether the account has a connected client with a valid token. Only HTTP servers can reject a token."""
-        session = self._last_session_with_key.get(account)
+        session = self._session_by_account.get(account)
         if session is None or not session.has_client:
             return False
         if server.url is None:
             return True
         try:
-            answer = await session.ask("tools/list", {})
+            response = await session.send_proxy_request("tools/list", {})
         except (SignInNeededError, ServerGoneError):
             return False
-        return not answer.never_ran
+        return not response.never_ran
 
-    async def _run_as(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: Values) -> Ended:
+    async def _run_with_identity(
+        self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues
+    ) -> Ended:
         bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
-        targets = [core_terms.undo_target(call.tool, variant) for variant in bodies]
-        request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
+        targets = [core_terms.compute_undo_target(call.tool, variant) for variant in bodies]
+        request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
         request.alone_on = [target for target in targets if target is not None]
         call.targets = list(request.alone_on[:1])
         if call.tool.before is not None:
-            request.before = partial(self._with_old_state, call, {}, _ESCAPED)
+            request.before = partial(self._encode_with_old_state, call, {}, _LEDGER_EXPANSION_FACTOR)
         try:
             return await self._run_when_free(call, request)
         except LedgersUnavailableError:
@@ -149,48 +157,48 @@ class CallOpener:
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
-        request.last_arguments = partial(self._with_old_state, call, body, 1)
+        request.last_arguments = partial(self._encode_with_old_state, call, body, 1)
         return await self._run_when_free(call, request)
 
     async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
         """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
         while True:
-            started = self._calls.start(request)
-            call.in_core = started.call
+            started = self._runtime.start(request)
+            call.runtime_call = started.call
             try:
-                return await self._calls.wait(started)
+                return await self._runtime.wait(started)
             except BusyError:
                 continue
 
-    async def _with_old_state(self, call: ProxiedCall, body: Values, share: int) -> bytes:
-        return await self._for_log(call, body | await call.read_old_state(), share)
+    async def _encode_with_old_state(self, call: ProxiedCall, body: CallValues, expansion_factor: int) -> bytes:
+        return await self._encode_body(call, body | await call.read_old_state(), expansion_factor)
 
-    async def _for_log(self, call: ProxiedCall, body: Values, share: int = 1) -> bytes:
-        for_log = await self._bodies.for_log(body, share)
-        call.bodies.append(for_log)
-        return for_log
+    async def _encode_body(self, call: ProxiedCall, body: CallValues, expansion_factor: int = 1) -> bytes:
+        encoded = await self._body_store.encode(body, expansion_factor)
+        call.bodies.append(encoded)
+        return encoded
 
     async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
         """Run the tool for the runtime. If the proxy stops waiting for a cancelled call, the attempt ends in doubt."""
         if call.tool.in_doubt == "undo":
-            return await self._serve(call, running)
-        serving = asyncio.create_task(self._serve(call, running))
-        await first_of(serving, call.waiting_ended)
-        if serving.done() or call.has_tool_ended:
-            return await serving
+            return await self._run_tool(call, running)
+        tool_task = asyncio.create_task(self._run_tool(call, running))
+        await first_of(tool_task, call.server_wait_done)
+        if tool_task.done() or call.has_tool_finished:
+            return await tool_task
         if not running.run.tool.finishes:  # the log has no ledgers
-            self._calls.give_up(running.call_id)
-            return await serving
-        self._late_ends.spawn(report_late_outcome(self._calls.log, running.run, serving))
+            self._runtime.give_up(running.call_id)
+            return await tool_task
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
         raise ToolError
 
-    async def _serve(self, call: ProxiedCall, running: RunningCall) -> bytes:
+    async def _run_tool(self, call: ProxiedCall, running: RunningCall) -> bytes:
         """Call the server, and link any spilled body files to the call so that they expire with it."""
         try:
-            await self._bodies.note_call(running.call_id, *call.bodies)
-            answer = await call.execute(self._bodies, running)
-            await self._bodies.note_call(running.call_id, answer)
-            return answer
+            await self._body_store.add_references(running.call_id, *call.bodies)
+            result = await call.execute(self._body_store, running)
+            await self._body_store.add_references(running.call_id, result)
+            return result
         finally:
             if call.run is not None:
-                self._on_tool_end(call)
+                self._on_tool_finished(call)

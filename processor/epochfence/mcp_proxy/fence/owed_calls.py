@@ -8,7 +8,7 @@ from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 
-class Owed(NamedTuple):
+class OutstandingCall(NamedTuple):
     """An unfinished call. `waits` describes what its undo is waiting for. The field names appear in JSON output."""
 
     call_id: str
@@ -17,8 +17,8 @@ class Owed(NamedTuple):
     waits: str | None = None
 
 
-def owed_in(files: DaemonFiles) -> list[Owed]:
+def read_outstanding_calls(files: DaemonFiles) -> list[OutstandingCall]:
     """Read the snapshot, falling back to the call journal of 0.2.0. Safe while the daemon is running."""
     with suppress(OSError, ValueError, TypeError):
-        return [Owed(*fields) for fields in json.loads(files.owed.read_text("utf-8"))]
-    return [Owed(call_id, *call) for call_id, call in LegacyCallJournal(files.folder).unfinished.items()]
+        return [OutstandingCall(*fields) for fields in json.loads(files.pending_calls.read_text("utf-8"))]
+    return [OutstandingCall(call_id, *call) for call_id, call in LegacyCallJournal(files.directory).unfinished.items()]

@@ -5,26 +5,26 @@ The daemon imports this module before its first response, so it must not import 
 
 import json
 
-from epochfence.mcp_proxy.transport.messages import Message, object_in
+from epochfence.mcp_proxy.transport.messages import RpcMessage, get_object
 
 
-def with_notes(answer: Message, notes: list[str]) -> Message:
+def append_notices(response: RpcMessage, notices: list[str]) -> RpcMessage:
     """Return a copy of the response with one extra text part per notice.
 
     Some clients show `structuredContent` only if `content` is empty. To keep it visible, it is then added as text too.
     """
-    result = answer["result"]
-    own_parts = result.get("content", [])
-    texts = notes
-    if not own_parts and "structuredContent" in result:
-        texts = [json.dumps(result["structuredContent"], ensure_ascii=False), *notes]
+    result = response["result"]
+    original_parts = result.get("content", [])
+    texts = notices
+    if not original_parts and "structuredContent" in result:
+        texts = [json.dumps(result["structuredContent"], ensure_ascii=False), *notices]
     new_parts = [{"type": "text", "text": text} for text in texts]
-    return answer | {"result": result | {"content": [*own_parts, *new_parts]}}
+    return response | {"result": result | {"content": [*original_parts, *new_parts]}}
 
 
-def can_take_notes(answer: Message) -> bool:
+def can_append_notices(response: RpcMessage) -> bool:
     """Whether this is a complete tool result. Protocol errors, task handles and input requests have no content."""
-    result = object_in(answer, "result")
-    if result.get("resultType", "complete") != "complete" or "task" in result or "result" not in answer:
+    result = get_object(response, "result")
+    if result.get("resultType", "complete") != "complete" or "task" in result or "result" not in response:
         return False
     return isinstance(result.get("content", []), list)

@@ -12,85 +12,97 @@ from typing import Any
 
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, properties_of
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, get_properties
 from epochfence.text.names import words_of
 from epochfence.text.secret_masking import is_secret_name, secret_in_item, secrets_in_command, secrets_in_text
 
-_SHORTEST_ECHO = 4
+_MIN_SECRET_LENGTH = 4
 """Shorter secrets are masked only in their own argument, because they would match too much unrelated text."""
-_SWITCHES = ("true", "false")
+_BOOLEAN_STRINGS = ("true", "false")
 """`USE_AUTH=true` must not mask every `true` in a result."""
-_LABELS = {"name", "key", "field", "header", "variable", "option", "setting", "property", "attribute", "label"}
-_COMMANDS = {"command", "cmd", "arg", "argv", "argument"}
+_LABEL_KEYS = {"name", "key", "field", "header", "variable", "option", "setting", "property", "attribute", "label"}
+_COMMAND_KEYS = {"command", "cmd", "arg", "argv", "argument"}
 
 
-class Secrets:
+class SecretMasker:
     """Collects the secrets of one call. The `arguments` attribute is the masked copy to store."""
 
-    def __init__(self, server: ServerConfig, tool: ToolConfig, listed: ListedTool | None, arguments: Any) -> None:
-        self._texts: set[str] = set()
-        self._schema = {} if listed is None else listed.takes
-        named = {name: self._hide(value) for name, value in arguments.items() if name in (tool.unlogged or ())}
-        self.arguments: dict[str, Any] = arguments | named
+    def __init__(self, server: ServerConfig, tool: ToolConfig, listed_tool: ListedTool | None, arguments: Any) -> None:
+        self._secret_strings: set[str] = set()
+        self._schema = {} if listed_tool is None else listed_tool.input_schema
+        unlogged = {
+            name: self._register_secret(value) for name, value in arguments.items() if name in (tool.unlogged or ())
+        }
+        self.arguments: dict[str, Any] = arguments | unlogged
         if tool.in_doubt == "finish" and not tool.calls and tool.unlogged != []:
-            self._hide(secrets_in_command(server.command or [server.url or ""]))  # an error may quote them
-            self.arguments = self._guess(self.arguments, self._schema)
+            self._register_secret(secrets_in_command(server.command or [server.url or ""]))  # an error may quote them
+            self.arguments = self._mask_likely_secrets(self.arguments, self._schema)
         self.arguments = self.mask(self.arguments)
 
     def mask(self, value: Any) -> Any:
         """Return a JSON value with every known secret replaced by the mask."""
-        if not self._texts:
+        if not self._secret_strings:
             return value
         if isinstance(value, dict):
-            return {name: part if name == "type" else self.mask(part) for name, part in value.items()}
+            return {name: child if name == "type" else self.mask(child) for name, child in value.items()}
         if isinstance(value, list):
-            return [self.mask(part) for part in value]
+            return [self.mask(child) for child in value]
         if isinstance(value, str):
-            for secret in sorted(self._texts, key=len, reverse=True):
+            for secret in sorted(self._secret_strings, key=len, reverse=True):
                 value = value.replace(secret, MASK)
-        return MASK if type(value) is int and str(value) in self._texts else value
+        return MASK if type(value) is int and str(value) in self._secret_strings else value
 
-    def _hide(self, value: Any) -> str:
+    def _register_secret(self, value: Any) -> str:
         """Register the strings in a value as secrets, with their JSON- and Python-escaped forms. Return the mask."""
         if isinstance(value, dict | list):
-            for part in value.values() if isinstance(value, dict) else value:
-                self._hide(part)
-        elif type(value) in (str, int) and len(text := str(value)) >= _SHORTEST_ECHO and text not in _SWITCHES:
-            self._texts |= {text, json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1], repr(text)[1:-1]}
+            for child in value.values() if isinstance(value, dict) else value:
+                self._register_secret(child)
+        elif (
+            type(value) in (str, int) and len(text := str(value)) >= _MIN_SECRET_LENGTH and text not in _BOOLEAN_STRINGS
+        ):
+            self._secret_strings |= {
+                text,
+                json.dumps(text)[1:-1],
+                json.dumps(text, ensure_ascii=False)[1:-1],
+                repr(text)[1:-1],
+            }
         return MASK
 
-    def _guess(self, value: Any, schema: Mapping[str, Any], name: str = "") -> Any:
+    def _mask_likely_secrets(self, value: Any, schema: Mapping[str, Any], name: str = "") -> Any:
         # Merge `anyOf` alternatives and `$ref` targets into one schema.
         for variant in [schema, *(schema["anyOf"] if isinstance(schema.get("anyOf"), list) else [])]:
-            defined = str(as_object(variant).get("$ref")).rpartition("/")[2]
-            schema = {**schema, **as_object(variant), **as_object(as_object(self._schema.get("$defs")).get(defined))}
+            ref_name = str(as_object(variant).get("$ref")).rpartition("/")[2]
+            schema = {**schema, **as_object(variant), **as_object(as_object(self._schema.get("$defs")).get(ref_name))}
         if is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
-            return value if value is None or isinstance(value, bool) else self._hide(value)
+            return value if value is None or isinstance(value, bool) else self._register_secret(value)
         if isinstance(value, dict):
-            fields = properties_of(schema)
-            return {key: self._guess(part, fields.get(key, {}), _name_of(key, value)) for key, part in value.items()}
+            fields = get_properties(schema)
+            return {
+                key: self._mask_likely_secrets(child, fields.get(key, {}), _get_effective_name(key, value))
+                for key, child in value.items()
+            }
         if isinstance(value, list):
-            items = [self._guess(part, as_object(schema.get("items"))) for part in value]
+            items = [self._mask_likely_secrets(child, as_object(schema.get("items"))) for child in value]
             if not name and len(items) == 2 and isinstance(items[0], str) and is_secret_name(items[0]):
                 # A name-value pair, such as ["API_KEY", "…"].
-                return [items[0], self._hide(value[1])]
-            is_command = not _COMMANDS.isdisjoint(words_of(name))
-            return [self._guess_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
+                return [items[0], self._register_secret(value[1])]
+            is_command = not _COMMAND_KEYS.isdisjoint(words_of(name))
+            return [self._mask_list_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
         if isinstance(value, str):
-            self._hide(secrets_in_text(value))
+            self._register_secret(secrets_in_text(value))
         return value
 
-    def _guess_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
+    def _mask_list_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
         """Mask the secret in lists such as `["--token", "…"]` or `["DB_PASS=…"]`."""
         if type(item) not in (str, int):
             return item
         secret = secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
-        return str(item).removesuffix(secret) + self._hide(secret) if secret else item
+        return str(item).removesuffix(secret) + self._register_secret(secret) if secret else item
 
 
-def _name_of(key: str, members: dict[str, Any]) -> str:
+def _get_effective_name(key: str, members: dict[str, Any]) -> str:
     """Return `key`, or the secret name that a sibling gives it, as in `{"name": "API_KEY", "value": "…"}`."""
     if words_of(key)[-1:] != ["value"]:
         return key
-    labels = [str(label) for other, label in members.items() if _LABELS.intersection(words_of(other)[-1:])]
+    labels = [str(label) for sibling, label in members.items() if _LABEL_KEYS.intersection(words_of(sibling)[-1:])]
     return next(filter(is_secret_name, labels), key)

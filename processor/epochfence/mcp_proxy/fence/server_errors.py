@@ -8,12 +8,12 @@ import re
 
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
-from epochfence.mcp_proxy.json_paths import text_of
+from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.messages import ServerResponse
 
-EXCERPT_CHARACTERS = 1_000
-_NEVER_RAN = re.compile(
+MAX_EXCERPT_CHARS = 1_000
+_SDK_REJECTION = re.compile(
     # The MCP SDKs' messages for invalid arguments and unknown tools. The error code alone proves nothing, because
     # servers also use it when a tool ran and returned an invalid result.
     r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
@@ -21,74 +21,78 @@ _NEVER_RAN = re.compile(
     r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
     r"|MCP error -320(?:2[012]|42): "
 )
-_REFUSALS = (-32700, -32600, -32020, -32021, -32022, -32042)
+_PROTOCOL_REJECTION_CODES = (-32700, -32600, -32020, -32021, -32022, -32042)
 """Parse error, invalid request, wrong header, missing capability, unsupported version, and sign-in required."""
-_LOST = re.compile(
+_UPSTREAM_TRANSPORT_ERROR = re.compile(
     # A server may itself proxy another MCP server, and pass on these errors from its SDK client.
     r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
     r"|Server returned an error response|Error POSTing to endpoint|fetch failed)"
 )
 
 
-def error_of(answer: ServerAnswer) -> str | None:
+def get_error_text(response: ServerResponse) -> str | None:
     """Return the truncated error message, or None if the call succeeded."""
-    error = _read_error(answer)
-    return None if error is None else error[:EXCERPT_CHARACTERS]
+    error = _get_full_error_text(response)
+    return None if error is None else error[:MAX_EXCERPT_CHARS]
 
 
-def _read_error(answer: ServerAnswer) -> str | None:
-    error = answer.message.get("error")
+def _get_full_error_text(response: ServerResponse) -> str | None:
+    error = response.message.get("error")
     if error is not None:
         return str(error.get("message") if isinstance(error, dict) else error)
-    return text_of(answer.result) if answer.result.get("isError") else None
+    return get_result_text(response.result) if response.result.get("isError") else None
 
 
-def is_timeout(answer: ServerAnswer, arguments: object = None) -> bool:
+def is_timeout(response: ServerResponse, arguments: object = None) -> bool:
     """Whether the server reports its own timeout. Text that merely echoes `arguments` is ignored."""
-    return reports_timeout(_read_error(answer) or "", arguments)
+    return reports_timeout(_get_full_error_text(response) or "", arguments)
 
 
-def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None, arguments: object = None) -> bool:
+def had_no_effect(
+    response: ServerResponse, tool: ToolConfig, tool_name: str | None = None, arguments: object = None
+) -> bool:
     """Whether the response shows that the call did nothing.
 
     By default, every error does except transport errors and timeouts. The tool's `doubtful` and `harmless` patterns
     override this, and `refused` recognizes failures that are reported as successes.
     """
-    if answer.result.get("resultType") == "input_required":
+    if response.result.get("resultType") == "input_required":
         return True
-    error = error_of(answer)
+    error = get_error_text(response)
     if error is None:
-        return matches(tool.refused, text_of(answer.result))
-    if never_ran(answer, name):
+        return matches(tool.refused, get_result_text(response.result))
+    if never_ran(response, tool_name):
         return True
-    if answer.is_lost or matches(tool.doubtful, error, if_slow=True):
+    if response.is_lost or matches(tool.doubtful, error, if_slow=True):
         return False
     if tool.harmless is None:
-        return not is_lost(answer) and not is_timeout(answer, arguments)
+        return not is_transport_error(response) and not is_timeout(response, arguments)
     return matches(tool.harmless, error)
 
 
-def never_ran(answer: ServerAnswer, name: str | None = None) -> bool:
+def never_ran(response: ServerResponse, tool_name: str | None = None) -> bool:
     """Whether the transport, the protocol or the server's SDK rejected the request before the tool started.
 
     If `tool_name` is given, SDK errors about other tools are ignored: this tool may have run and passed one on.
     """
-    text = error_of(answer) or ""
-    error = answer.message.get("error")
+    text = get_error_text(response) or ""
+    error = response.message.get("error")
     if isinstance(error, dict):
-        if answer.never_ran or error.get("code") in _REFUSALS:
+        if response.never_ran or error.get("code") in _PROTOCOL_REJECTION_CODES:
             return True
         if not text.startswith("MCP error "):  # some SDKs put the code into the text too
             text = f"MCP error {error.get('code')}: {text}"
-    refused = _NEVER_RAN.match(text)
-    return refused is not None and (name is None or set(refused.groups()) <= {None, name})
+    rejection = _SDK_REJECTION.match(text)
+    return rejection is not None and (tool_name is None or set(rejection.groups()) <= {None, tool_name})
 
 
-def is_lost(answer: ServerAnswer) -> bool:
+def is_transport_error(response: ServerResponse) -> bool:
     """Whether the request or response was lost in transit, so that the tool may still be running."""
-    return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)
+    return response.is_lost or (
+        "error" in response.message and _UPSTREAM_TRANSPORT_ERROR.match(get_error_text(response) or "") is not None
+    )
 
 
-def is_timeout_of_a_bridge(answer: ServerAnswer) -> bool:
+def is_upstream_timeout(response: ServerResponse) -> bool:
     """Whether the server timed out waiting for another MCP server, whose tool may still be running."""
-    return "MCP error -32001: Request timed out" in (error_of(answer) or "")
+    return "MCP error -32001: Request timed out" in (get_error_text(response) or "")

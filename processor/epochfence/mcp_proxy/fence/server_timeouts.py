@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-_EDGE_CHARACTERS = 2_000
+_HEAD_TAIL_CHARS = 2_000
 """The middle of a long error is usually program output or a traceback, and is not searched."""
-_MAX_QUOTATIONS = 100
-_PHRASE = re.compile(
+_MAX_ECHOED_ARGUMENTS = 100
+_TIMEOUT_PHRASE = re.compile(
     r"\btimed[ _-]?out\b|\bE(SOCKET)?TIMEDOUT\b|deadline[ _]?(exceeded|has elapsed)|timeout ?(error|exception|expired)"
     r"|\b(read|write|request|gateway|operation|command|execution|connection|i/o) ?time-?out\b(?! must| should)"
     r"|\btime-?out (after|while|waiting|reached|occurred)\b|\bdue to (a )?time-?out"
@@ -20,53 +20,57 @@ _PHRASE = re.compile(
     r"|\btook too long|\b(http|status|code|error)\W{1,3}(408|504)\b",
     re.IGNORECASE,
 )
-_WORD = re.compile(r"time-?out", re.IGNORECASE)
-_BARE_WORD = re.compile(r"(?<![/\\.-])time-?out(?![\w/\\=-]|\.\w)", re.IGNORECASE)
-_ABOUT_A_SETTING = re.compile(
+_TIMEOUT_WORD = re.compile(r"time-?out", re.IGNORECASE)
+_STANDALONE_TIMEOUT_WORD = re.compile(r"(?<![/\\.-])time-?out(?![\w/\\=-]|\.\w)", re.IGNORECASE)
+_TIMEOUT_SETTING_ERROR = re.compile(
     r"\b(invalid|missing|unknown|unexpected|unrecognized|required)\W+(\w+\W+){0,2}\w*timeout"
     r"|timeout\W+(\w+ )?(must|should|cannot|expected|is (not|required|a required|too|out of)|field required)",
     re.IGNORECASE,
 )
-_NO_MESSAGE = re.compile(r"Error (executing|calling) tool \S+:\s*")
+_EMPTY_EXCEPTION = re.compile(r"Error (executing|calling) tool \S+:\s*")
 """Python servers append the exception's message, and the timeouts of asyncio and httpx have none."""
 
 
 def reports_timeout(error: str, arguments: Any = None) -> bool:
     """Whether the error describes a timeout, ignoring text echoed from the request's `arguments`."""
-    if _NO_MESSAGE.fullmatch(error):
+    if _EMPTY_EXCEPTION.fullmatch(error):
         return True
-    if not _mentions_timeout(_trim(error)):
+    if not _mentions_timeout(_trim_middle(error)):
         return False
-    quotable = {text for text in _list_strings(arguments) if _mentions_timeout(_trim(text))}
-    for text in sorted(quotable, key=len, reverse=True)[:_MAX_QUOTATIONS]:
-        error = _remove_quotation(error, text)
-    error = _trim(error)
-    if _PHRASE.search(error):
+    timeout_arguments = {text for text in _iter_strings(arguments) if _mentions_timeout(_trim_middle(text))}
+    for text in sorted(timeout_arguments, key=len, reverse=True)[:_MAX_ECHOED_ARGUMENTS]:
+        error = _remove_echoed_argument(error, text)
+    error = _trim_middle(error)
+    if _TIMEOUT_PHRASE.search(error):
         return True
     # The word alone may name a setting, or a column of the request's SQL.
-    is_in_request = any(map(_WORD.search, quotable))
-    return not is_in_request and not _ABOUT_A_SETTING.search(error) and _BARE_WORD.search(error) is not None
+    is_in_request = any(map(_TIMEOUT_WORD.search, timeout_arguments))
+    return (
+        not is_in_request
+        and not _TIMEOUT_SETTING_ERROR.search(error)
+        and _STANDALONE_TIMEOUT_WORD.search(error) is not None
+    )
 
 
 def _mentions_timeout(text: str) -> bool:
-    return bool(_WORD.search(text) or _PHRASE.search(text))
+    return bool(_TIMEOUT_WORD.search(text) or _TIMEOUT_PHRASE.search(text))
 
 
-def _remove_quotation(error: str, text: str) -> str:
-    if _PHRASE.fullmatch(text) or _WORD.fullmatch(text):
+def _remove_echoed_argument(error: str, argument: str) -> str:
+    if _TIMEOUT_PHRASE.fullmatch(argument) or _TIMEOUT_WORD.fullmatch(argument):
         # Removing every "timed out" could erase the server's own message. Remove it only where it is used as a name.
-        name = re.escape(text)
-        return re.sub(rf"['`/]{name}['`/]|{name}\"? (not found|does not exist|already exists)", " ", error)
-    return error.replace(text, " ")
+        escaped = re.escape(argument)
+        return re.sub(rf"['`/]{escaped}['`/]|{escaped}\"? (not found|does not exist|already exists)", " ", error)
+    return error.replace(argument, " ")
 
 
-def _trim(text: str) -> str:
-    if len(text) <= 2 * _EDGE_CHARACTERS:
+def _trim_middle(text: str) -> str:
+    if len(text) <= 2 * _HEAD_TAIL_CHARS:
         return text
-    return f"{text[:_EDGE_CHARACTERS]}\n{text[-_EDGE_CHARACTERS:]}"
+    return f"{text[:_HEAD_TAIL_CHARS]}\n{text[-_HEAD_TAIL_CHARS:]}"
 
 
-def _list_strings(arguments: Any) -> Iterator[str]:
+def _iter_strings(arguments: Any) -> Iterator[str]:
     pending = [arguments]
     while pending:
         value = pending.pop()

@@ -12,25 +12,27 @@ from epochfence.compat.mcp_proxy.untold_calls import import_open_call
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 
 
-async def end_lost_calls(
-    calls: Calls, deliveries: DeliveryTracker, notes: LegacyCallJournal, read_body: ReadBody
+async def abort_lost_calls(
+    runtime: Calls, deliveries: DeliveryTracker, legacy_journal: LegacyCallJournal, read_body: ReadBody
 ) -> None:
     """Abort calls whose responses were lost with the previous daemon.
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
-    lost = {
-        call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.aborted_at_ms
+    lost_by_id = {
+        call.call_id: call
+        for call in runtime.unfinished
+        if call.runner == runtime.log.source and not call.aborted_at_ms
     }
-    for call_id in {*lost, *notes.unfinished} - calls.unfinished.runs.keys():
-        state = await retry(partial(calls.log.fetch_state, call_id))
+    for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.unfinished.runs.keys():
+        state = await retry(partial(runtime.log.fetch_state, call_id))
         # `Permit` means that the log still considers the call to be running.
         if not isinstance(state, Permit):
             continue
-        call = lost.get(call_id)
+        call = lost_by_id.get(call_id)
         if call is not None and call.is_finishing:
             await deliveries.adopt(call_id)
-            await release_dead_attempt(calls.log, call.tool, state)
+            await release_dead_attempt(runtime.log, call.tool, state)
         elif call is not None and call.tool.finishes and call.tool.undo is None:  # 0.4.0 has opened it
-            await import_open_call(calls, deliveries, state, read_body)
-        await calls.log.planner.give_up(state)
+            await import_open_call(runtime, deliveries, state, read_body)
+        await runtime.log.planner.give_up(state)

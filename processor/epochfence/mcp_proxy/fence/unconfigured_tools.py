@@ -18,13 +18,13 @@ from epochfence.system.files import replace_file
 
 log = Log()
 
-_NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
+_STORABLE_NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
 """The log cannot store other names. Such calls are forwarded for the server to reject."""
-_MOST_NAMES = 10_000
-_LIST_S = 5.0
+_MAX_STORED_NAMES = 10_000
+_LIST_TIMEOUT_S = 5.0
 
 
-def stored_names(file: Path) -> list[str]:
+def load_names(file: Path) -> list[str]:
     with suppress(OSError, ValueError, TypeError):
         return [str(name) for name in json.loads(file.read_bytes())]
     return []
@@ -32,13 +32,13 @@ def stored_names(file: Path) -> list[str]:
 
 def store_name(file: Path, name: str) -> None:
     """Store the name of a tool before its first call opens. Raises OSError."""
-    replace_file(file, json.dumps([*stored_names(file), name][-_MOST_NAMES:]))
+    replace_file(file, json.dumps([*load_names(file), name][-_MAX_STORED_NAMES:]))
 
 
 async def list_tools(session: Session) -> None:
     """Populate `session.tools` on a best-effort basis. Tools that remain unlisted are classified by name."""
     try:
-        async with timeout(_LIST_S):
+        async with timeout(_LIST_TIMEOUT_S):
             await session.list_tools()
     except (EpochfenceError, ServerGoneError, TimeoutError) as error:
         # The error's text may quote the server, so only its class is logged.
@@ -47,5 +47,5 @@ async def list_tools(session: Session) -> None:
 
 def may_have_effect(session: Session, name: str) -> bool:
     """Whether an unconfigured tool may write, and so needs fencing."""
-    listed = session.tools.get(name) or ListedTool(name)
-    return not listed.is_safe_to_call and _NAME.fullmatch(name) is not None
+    listed_tool = session.tools.get(name) or ListedTool(name)
+    return not listed_tool.is_safe_to_call and _STORABLE_NAME.fullmatch(name) is not None

@@ -11,19 +11,19 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.server_errors import EXCERPT_CHARACTERS, error_of, never_ran
-from epochfence.mcp_proxy.fence.server_wording import NOTICE_CHARACTERS
-from epochfence.mcp_proxy.fence.server_wording import says_nothing_is_there as says_nothing_is_there
-from epochfence.mcp_proxy.json_paths import MISSING, fill, paths_in, steps_of, text_of, uses
+from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, get_error_text, never_ran
+from epochfence.mcp_proxy.fence.server_wording import MAX_STATUS_MESSAGE_CHARS
+from epochfence.mcp_proxy.fence.server_wording import looks_like_not_found as looks_like_not_found
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
-from epochfence.mcp_proxy.transport.tasks import call_to_the_end
+from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
 
-Values = dict[str, Any]
+CallValues = dict[str, Any]
 """The data that JSON paths can refer to: `arguments`, `meta`, `result`, and `before` (or `before_error`)."""
 
-_FAILED = r"(?i)\A\s*(error|failed|cannot|could not)\b"
+_FAILURE_PREFIX = r"(?i)\A\s*(error|failed|cannot|could not)\b"
 """Many servers report errors as successful results."""
 
 
@@ -36,70 +36,76 @@ class NeedsPersonError(Exception):
     """No safe undo is known for the call. The message gives the reason."""
 
 
-def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+def build_request_values(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> CallValues:
     """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
-    values: Values = {"arguments": arguments}
-    paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
+    values: CallValues = {"arguments": arguments}
+    paths = iter_paths([template for key, (_, template) in tool.calls.items() if key != "before"])
     # `$.meta.user` yields ("user",). A bare `$.meta` yields (), and selects every key.
-    used_names = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
-    if used_names:
-        values["meta"] = {name: value for name, value in meta.items() if (name,) in used_names or () in used_names}
+    used_meta_keys = [steps[1:2] for steps in map(parse_path, paths) if steps[0] == "meta"]
+    if used_meta_keys:
+        values["meta"] = {
+            name: value for name, value in meta.items() if (name,) in used_meta_keys or () in used_meta_keys
+        }
     return values
 
 
-async def old_state(session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
+async def fetch_old_state(
+    session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]
+) -> CallValues:
     """Call the `before` tool to read what the call will overwrite. Return `{}` if it cannot be called."""
-    before_arguments = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
+    before_arguments = fill_template(tool.before_arguments, {"arguments": arguments, "meta": meta})
     if tool.before is not None and before_arguments is not MISSING:
         # The call itself will hit the same error, and report it to the client.
         with suppress(ServerGoneError, SignInNeededError):
-            return read_values(await call_to_the_end(session, tool.before, before_arguments))
+            return parse_before_response(await call_tool_and_wait(session, tool.before, before_arguments))
     return {}
 
 
-async def values_before(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> Values:
+async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> CallValues:
     """Return the arguments and the old state for a call without `_meta`."""
-    return values_of_request(tool, arguments, {}) | await old_state(session, tool, arguments, {})
+    return build_request_values(tool, arguments, {}) | await fetch_old_state(session, tool, arguments, {})
 
 
-def read_values(answer: ServerAnswer) -> Values:
+def parse_before_response(response: ServerResponse) -> CallValues:
     """Return `{"before": ...}`, `{"before_error": ...}`, or `{}` if the tool produced neither."""
-    error = error_of(answer)
-    if never_ran(answer) or answer.is_lost or answer.result.get("resultType") == "input_required":
+    error = get_error_text(response)
+    if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return {}
     if error is None:
-        return {"before": answer.result}
+        return {"before": response.result}
     return {"before_error": error}
 
 
-def was_absent(tool: ToolConfig, values: Values) -> bool:
+def was_absent(tool: ToolConfig, values: CallValues) -> bool:
     """Whether the `before` tool reported that the object did not exist."""
     if "before" in values:
-        return matches(tool.before_absent, text_of(values["before"]), whole=True)
+        return matches(tool.before_absent, get_result_text(values["before"]), fullmatch=True)
     return "before_error" in values and matches(tool.before_absent, values["before_error"])
 
 
-def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
+def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
-    name, template = undo_for(tool, values)
-    is_answered = "result" in values and matches(tool.needs_answer, text_of(values["result"]))
-    if tool.needs_answer is not None and not is_answered:
-        raise NeedsPersonError(f"{name} may run only after a successful answer, and there is none")
+    undo_tool, template = select_undo(tool, values)
+    has_required_result = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
+    if tool.needs_answer is not None and not has_required_result:
+        raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
     is_from_arguments_alone = tool.before is None and not tool.needs_result
-    if is_from_arguments_alone and matches(f"{_FAILED}|already exists", text_of(values.get("result", {}))):
-        raise NeedsPersonError(f"the answer reads like a refusal, so {name} could remove what was there before")
-    arguments = fill(template, values)
+    if is_from_arguments_alone and matches(
+        f"{_FAILURE_PREFIX}|already exists", get_result_text(values.get("result", {}))
+    ):
+        raise NeedsPersonError(f"the answer reads like a refusal, so {undo_tool} could remove what was there before")
+    arguments = fill_template(template, values)
     if arguments is MISSING:
-        raise NeedsPersonError(f"{name} needs a value that the call did not return")
-    from_answer = [fill(path, values) for path in paths_in(template) if steps_of(path)[0] == "result"]
-    if from_answer and all(value == [] for value in from_answer):
+        raise NeedsPersonError(f"{undo_tool} needs a value that the call did not return")
+    result_values = [fill_template(path, values) for path in iter_paths(template) if parse_path(path)[0] == "result"]
+    if result_values and all(value == [] for value in result_values):
         return None  # some tools take an empty list for "all"
-    return ToolRequest(name, arguments)
+    return ToolRequest(undo_tool, arguments)
 
 
-def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
+def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, Any]]:
     """Choose `undo` or `undo_new`, and return its tool name and argument template. Raises NeedsPersonError."""
-    _require_known_switches(tool, values.get("arguments", {}))
+    _validate_undo_only_if(tool, values.get("arguments", {}))
     is_new = was_absent(tool, values)
     if is_new and tool.undo_new is not None:
         return tool.undo_new, tool.undo_new_arguments
@@ -107,68 +113,76 @@ def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
         if tool.undo_new:
             raise NeedsPersonError(f"{tool.undo_new} could remove what was there before the call")
         raise NeedsPersonError("no tool undoes it: a person must look")
-    given = [name for name, value in values.get("arguments", {}).items() if value is not None and value is not False]
-    if tool.undo_covers is not None and (uncovered := [name for name in given if name not in tool.undo_covers]):
+    passed_names = [
+        name for name, value in values.get("arguments", {}).items() if value is not None and value is not False
+    ]
+    if tool.undo_covers is not None and (uncovered := [name for name in passed_names if name not in tool.undo_covers]):
         raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {uncovered[0]!r}")
-    if uses(tool.undo_arguments, "before"):
+    if uses_root(tool.undo_arguments, "before"):
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
-        if tool.before_absent is None and "before" in values and says_nothing_is_there(text_of(values["before"])):
+        if (
+            tool.before_absent is None
+            and "before" in values
+            and looks_like_not_found(get_result_text(values["before"]))
+        ):
             raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
-        old_text = text_of(values.get("before", {}))
+        old_text = get_result_text(values.get("before", {}))
         # U+FFFD indicates lossy decoding, so writing the text back would corrupt the data.
-        if "\ufffd" in old_text or (len(old_text) <= NOTICE_CHARACTERS and matches(_FAILED, old_text)):
+        if "\ufffd" in old_text or (len(old_text) <= MAX_STATUS_MESSAGE_CHARS and matches(_FAILURE_PREFIX, old_text)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
     return tool.undo, tool.undo_arguments
 
 
-def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None:
-    for key, wanted in tool.undo_only_if.items():
+def _validate_undo_only_if(tool: ToolConfig, arguments: dict[str, Any]) -> None:
+    for key, expected in tool.undo_only_if.items():
         name = key.removesuffix("?")
-        given = arguments.get(name)
-        may_be_left_out = key != name
-        if given != wanted and not (given is None and may_be_left_out):
-            raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(wanted)}")
+        actual = arguments.get(name)
+        is_optional = key != name
+        if actual != expected and not (actual is None and is_optional):
+            raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(expected)}")
 
 
-def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
+def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
     """Return the undo's error message, or None if the effect was removed or was already absent."""
-    error = error_of(answer)
+    error = get_error_text(response)
     # "404 Not Found" and "Tool x not found" must not be mistaken for the tool's own "not found".
-    if never_ran(answer) or answer.is_lost:
+    if never_ran(response) or response.is_lost:
         return error
-    if answer.result.get("resultType") == "input_required":
+    if response.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
-    if error is None and matches(tool.undo_failed or _FAILED, text_of(answer.result), if_slow=True):
-        error = text_of(answer.result)[:EXCERPT_CHARACTERS]
+    if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
+        error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
     if error is not None and matches(tool.absent, error):
         return None
     return error
 
 
-def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
+def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the `before` request that verifies an undo, or None. Interpreting it requires `before_absent`."""
-    before_arguments = fill(tool.before_arguments, values)
+    before_arguments = fill_template(tool.before_arguments, values)
     if tool.before is None or tool.before_absent is None or before_arguments is MISSING:
         return None
     return ToolRequest(tool.before, before_arguments)
 
 
-def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
+def may_restore_not_found_text(tool: ToolConfig, values: CallValues) -> bool:
     """Whether the old value that the undo would write back could really be the server's not-found message."""
-    is_unguarded = tool.before_absent is None and uses(tool.undo_arguments, "before") and "before" in values
-    return is_unguarded and len(text_of(values["before"])) <= NOTICE_CHARACTERS
+    is_unguarded = tool.before_absent is None and uses_root(tool.undo_arguments, "before") and "before" in values
+    return is_unguarded and len(get_result_text(values["before"])) <= MAX_STATUS_MESSAGE_CHARS
 
 
-def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
+def is_restored(tool: ToolConfig, values: CallValues, response: ServerResponse) -> bool | None:
     """Whether the `before` response read after an undo shows the old state. None if it is inconclusive."""
-    values_now = read_values(reading)
-    if "before" not in values_now and not was_absent(tool, values_now):
+    current_values = parse_before_response(response)
+    if "before" not in current_values and not was_absent(tool, current_values):
         return None
     if was_absent(tool, values):
-        return was_absent(tool, values_now)
-    if not uses(tool.undo_arguments, "before"):
+        return was_absent(tool, current_values)
+    if not uses_root(tool.undo_arguments, "before"):
         return None
     # Compare only the parts of the state that the undo writes back.
-    of_the_call = {name: value for name, value in values.items() if name != "before"}
-    return bool(fill(tool.undo_arguments, of_the_call | values_now) == fill(tool.undo_arguments, values))
+    call_values = {name: value for name, value in values.items() if name != "before"}
+    return bool(
+        fill_template(tool.undo_arguments, call_values | current_values) == fill_template(tool.undo_arguments, values)
+    )

@@ -14,13 +14,13 @@ from epochfence.calls import Calls
 from epochfence.calls.run_state import Run
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.earlier_tasks import enter_task
-from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ProxiedCall
-from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, ServerAnswer, to_line
-from epochfence.mcp_proxy.transport.session import PERSON_S, Session
-from epochfence.mcp_proxy.transport.tasks import ServerTask, is_handle
+from epochfence.mcp_proxy.fence.earlier_tasks import record_task
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
+from epochfence.mcp_proxy.transport.messages import PROXY_ID_PREFIX, RpcMessage, ServerResponse, to_line
+from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S, Session
+from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
-_TICK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
 
 class UndoableCall(ProxiedCall):
@@ -29,56 +29,60 @@ class UndoableCall(ProxiedCall):
     def __init__(
         self,
         session: Session,
-        request: Message,
+        request: RpcMessage,
         line: bytes,
         tool: ToolConfig,
         server: ServerConfig,
-        calls: Callable[[], Calls],
+        get_runtime: Callable[[], Calls],
     ) -> None:
         super().__init__(session, request, line, tool, server)
-        self._calls = calls
+        self._get_runtime = get_runtime
         self._task: ServerTask | None = None
         """Set once the client has received a task handle."""
-        self._is_told = False
-        self._ticking: asyncio.TimerHandle | None = None
-        self._watching_log: asyncio.TimerHandle | None = None
+        self._is_outcome_reported = False
+        self._pause_timer: asyncio.TimerHandle | None = None
+        self._decision_timer: asyncio.TimerHandle | None = None
 
-    async def _ask_server(self, run: Run) -> ServerAnswer:
+    async def _call_server(self, run: Run) -> ServerResponse:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
         run.restart_timeout(self.tool.max_timeout_s or self.tool.timeout_s)
-        self._tick(run, asyncio.get_running_loop().time(), PERSON_S)
-        self._watch_log(run)
+        self._extend_deadline_for_input(run, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
+        self._check_decision_timeout(run)
         token = self._listen_for_progress(run)
         try:
-            answer = await self.session.request(self.request, self.line)
-            if is_handle(answer):
-                return await self._follow_task(answer, run)
-            return answer
+            response = await self.session.request(self.request, self.line)
+            if is_task_handle(response):
+                return await self._follow_task(response, run)
+            return response
         finally:
-            if self._ticking is not None:
-                self._ticking.cancel()
+            if self._pause_timer is not None:
+                self._pause_timer.cancel()
             self.session.on_progress.pop(token, None)
 
-    def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
+    def _extend_deadline_for_input(self, run: Run, last_poll_s: float, pause_budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
         if run.is_aborted:
             return
         loop = asyncio.get_running_loop()
-        if self.session.asks_client or (self._task is not None and self._task.waits_for_input):
-            paused_s = min(loop.time() - ticked_s, pause_left_s)
+        if self.session.is_waiting_for_client or (self._task is not None and self._task.is_waiting_for_input):
+            paused_s = min(loop.time() - last_poll_s, pause_budget_s)
             run.extend_deadline(paused_s)
-            pause_left_s -= paused_s
-        tick_s = min(self.tool.timeout_s / 4, _TICK_S)
-        self._ticking = loop.call_later(tick_s, self._tick, run, loop.time(), pause_left_s)
+            pause_budget_s -= paused_s
+        interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
+        self._pause_timer = loop.call_later(
+            interval_s, self._extend_deadline_for_input, run, loop.time(), pause_budget_s
+        )
 
-    def _watch_log(self, run: Run) -> None:
+    def _check_decision_timeout(self, run: Run) -> None:
         """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
         loop = asyncio.get_running_loop()
-        left_s = run.deadline_s + DECISION_S - loop.time()
-        if left_s <= 0:
-            self.tell(model_messages.not_recorded(self.name))
-        elif not self._is_told:
-            self._watching_log = loop.call_later(left_s + 0.01, self._watch_log, run)  # the deadline may move meanwhile
+        remaining_s = run.deadline_s + DECISION_TIMEOUT_S - loop.time()
+        if remaining_s <= 0:
+            self.send_reply(model_messages.format_undecided(self.name))
+        elif not self._is_outcome_reported:
+            self._decision_timer = loop.call_later(
+                remaining_s + 0.01, self._check_decision_timeout, run
+            )  # the deadline may move meanwhile
 
     def _listen_for_progress(self, run: Run) -> object:
         """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
@@ -89,52 +93,52 @@ class UndoableCall(ProxiedCall):
             return None
         token = self.meta.get("progressToken")
         if not isinstance(token, str | int):
-            token = f"{OWN_ID}{secrets.token_hex(8)}"
+            token = f"{PROXY_ID_PREFIX}{secrets.token_hex(8)}"
             params = self.request["params"] | {"_meta": self.meta | {"progressToken": token}}
             self.line = to_line(self.request | {"params": params})
         self.session.on_progress[token] = lambda _: run.heartbeat()
         return token
 
-    async def _follow_task(self, handle: ServerAnswer, run: Run) -> ServerAnswer:
+    async def _follow_task(self, handle: ServerResponse, run: Run) -> ServerResponse:
         """Wait for an MCP task's result. The client gets the handle only after the task is recorded in the log."""
         task = ServerTask(self.session, handle, partial(self.cancel, None))
-        self.session.own_tasks.add(task)
+        self.session.active_tasks.add(task)
         self.session.tasks[task.task_id] = task
         try:
-            is_entered = not self.reply.done() and await enter_task(self._calls().log, self.server, run, task)
-            if is_entered and not self.reply.done():
+            is_recorded = not self.reply.done() and await record_task(self._get_runtime().log, self.server, run, task)
+            if is_recorded and not self.reply.done():
                 self._task = task
                 self.reply.set_result(handle.line)
             else:
                 self.session.tasks.pop(task.task_id, None)
             if self.tool.max_timeout_s is None:
-                return await task.follow()
-            return await task.follow(run.heartbeat)
+                return await task.poll_until_finished()
+            return await task.poll_until_finished(run.heartbeat)
         finally:
-            task.ended.set()
-            self.session.own_tasks.discard(task)
+            task.finished.set()
+            self.session.active_tasks.discard(task)
 
-    def cancel(self, cancellation: Message | None) -> None:
+    def cancel(self, cancellation: RpcMessage | None) -> None:
         """Abort the call. If the tool has started, its effect will be undone."""
-        if self._is_told or self.is_cancelled:
+        if self._is_outcome_reported or self.is_cancelled:
             return
         self.is_cancelled = True
         if not self.reply.done():
             self.reply.set_result(None)
         if self.run is not None:
-            self._calls().give_up(self.run.call_id)
+            self._get_runtime().give_up(self.run.call_id)
 
-    def tell(self, reply: bytes | str) -> None:
+    def send_reply(self, reply: bytes | str) -> None:
         """Report the outcome once: as the response, or as the task's result if the client has a task handle."""
-        if self._is_told:
+        if self._is_outcome_reported:
             return
-        self._is_told = True
-        if self._watching_log is not None:
-            self._watching_log.cancel()
+        self._is_outcome_reported = True
+        if self._decision_timer is not None:
+            self._decision_timer.cancel()
         if self._task is None:
-            super().tell(reply)
+            super().send_reply(reply)
             return
-        cancelled = reply if self.is_cancelled and isinstance(reply, str) else None
-        self._task.decide(json.loads(self._as_line(reply)), cancelled)
-        forget = partial(self.session.tasks.pop, self._task.task_id, self._task)
-        asyncio.get_running_loop().call_later(self._task.kept_ms / 1000, forget)
+        cancel_message = reply if self.is_cancelled and isinstance(reply, str) else None
+        self._task.set_outcome(json.loads(self._encode_reply(reply)), cancel_message)
+        evict_task = partial(self.session.tasks.pop, self._task.task_id, self._task)
+        asyncio.get_running_loop().call_later(self._task.retention_ms / 1000, evict_task)

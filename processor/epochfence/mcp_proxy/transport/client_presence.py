@@ -10,38 +10,38 @@ internal notifications, which are never forwarded to the server.
 
 from typing import Final
 
-from epochfence.mcp_proxy.transport.messages import Message, id_text
+from epochfence.mcp_proxy.transport.messages import RpcMessage, normalize_id
 
-STREAM_NOTICE: Final = "epochfence/stream"
-PRESENCE_NOTICE: Final = "epochfence/presence"
-ONE_TURN_S: Final = 1.0
+STREAM_METHOD: Final = "epochfence/stream"
+PRESENCE_METHOD: Final = "epochfence/presence"
+TURN_WINDOW_S: Final = 1.0
 """Messages from one model turn arrive within this window. A later one may mean the client stopped waiting."""
 
 
-def stream_notice(request_id: object, *, is_open: bool) -> Message:
+def build_stream_notification(request_id: object, *, is_open: bool) -> RpcMessage:
     """Build the notification that a request's response stream was dropped or resumed."""
-    return {"jsonrpc": "2.0", "method": STREAM_NOTICE, "params": {"requestId": request_id, "is_open": is_open}}
+    return {"jsonrpc": "2.0", "method": STREAM_METHOD, "params": {"requestId": request_id, "is_open": is_open}}
 
 
-def presence_notice(*, is_away: bool) -> Message:
+def build_presence_notification(*, is_disconnected: bool) -> RpcMessage:
     """Build the notification that a client appears to have disconnected, or has reconnected."""
-    return {"jsonrpc": "2.0", "method": PRESENCE_NOTICE, "params": {"is_away": is_away}}
+    return {"jsonrpc": "2.0", "method": PRESENCE_METHOD, "params": {"is_away": is_disconnected}}
 
 
-class Presence:
+class ClientPresence:
     """The connection state of one session's client."""
 
     def __init__(self) -> None:
-        self.is_away = False
+        self.is_disconnected = False
         """Whether the client appears to have left without closing its session. It may return in a new session."""
-        self._unread: set[str] = set()
+        self._abandoned_ids: set[str] = set()
 
-    def reads(self, request_id: object) -> bool:
+    def is_reading(self, request_id: object) -> bool:
         """Return whether the client is expected to read the response to this request."""
-        return not self._unread or id_text(request_id) not in self._unread
+        return not self._abandoned_ids or normalize_id(request_id) not in self._abandoned_ids
 
-    def note_reading(self, request_id: object, *, reads: bool) -> None:
-        if reads:
-            self._unread.discard(id_text(request_id))
+    def set_reading(self, request_id: object, *, is_reading: bool) -> None:
+        if is_reading:
+            self._abandoned_ids.discard(normalize_id(request_id))
         else:
-            self._unread.add(id_text(request_id))
+            self._abandoned_ids.add(normalize_id(request_id))

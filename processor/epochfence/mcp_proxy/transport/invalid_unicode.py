@@ -12,7 +12,7 @@ from typing import Final
 
 from epochfence.mcp_proxy.transport import messages
 
-_MASK: Final = b"epochfence-" + secrets.token_hex(6).encode() + b"-"
+_MASK_PREFIX: Final = b"epochfence-" + secrets.token_hex(6).encode() + b"-"
 """Random, so that it cannot collide with message content."""
 _ESCAPES: Final = re.compile(
     rb"\\\\"  # an escaped backslash
@@ -21,32 +21,32 @@ _ESCAPES: Final = re.compile(
 )
 
 
-def masked(text: bytes) -> bytes:
+def mask_surrogates(data: bytes) -> bytes:
     """Mask lone surrogate escapes in JSON. Invalid UTF-8 becomes U+FFFD, as it would in a client's decoder."""
-    if not text.isascii():
-        text = text.decode("utf-8", "replace").encode()
-    if b"\\ud" not in text and b"\\uD" not in text:
-        return text
-    return _ESCAPES.sub(_mask_of, text)
+    if not data.isascii():
+        data = data.decode("utf-8", "replace").encode()
+    if b"\\ud" not in data and b"\\uD" not in data:
+        return data
+    return _ESCAPES.sub(_mask_if_lone_surrogate, data)
 
 
-def _mask_of(escape: re.Match[bytes]) -> bytes:
-    return escape[0] if escape["half"] is None else _MASK + escape["half"]
+def _mask_if_lone_surrogate(escape: re.Match[bytes]) -> bytes:
+    return escape[0] if escape["half"] is None else _MASK_PREFIX + escape["half"]
 
 
-def unmasked(text: bytes) -> bytes:
-    return text.replace(_MASK, b"\\u")
+def unmask_surrogates(data: bytes) -> bytes:
+    return data.replace(_MASK_PREFIX, b"\\u")
 
 
-async def masked_stream(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def mask_stream(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
     """Mask a streamed body. Split only after quotes and newlines, so no escape or UTF-8 sequence is cut in two."""
-    rest = bytearray()
+    buffer = bytearray()
     async for chunk in chunks:
-        end = max(chunk.rfind(b'"'), chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1
+        split_index = max(chunk.rfind(b'"'), chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1
         # Also flush an oversized buffer. A bad split is harmless then, because the reader rejects the message.
-        if end or len(rest) > messages.MESSAGE_MAX_BYTES:
-            yield masked(bytes(rest) + chunk[:end])
-            rest.clear()
-        rest += chunk[end:]
-    if rest:
-        yield masked(bytes(rest))
+        if split_index or len(buffer) > messages.MESSAGE_MAX_BYTES:
+            yield mask_surrogates(bytes(buffer) + chunk[:split_index])
+            buffer.clear()
+        buffer += chunk[split_index:]
+    if buffer:
+        yield mask_surrogates(bytes(buffer))

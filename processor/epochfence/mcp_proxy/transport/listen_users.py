@@ -12,11 +12,11 @@ from typing import Any, Final
 from urllib.parse import urljoin, urlsplit
 
 from epochfence.errors import extra
-from epochfence.mcp_proxy.transport.listen_link import User, json_response, refusal
+from epochfence.mcp_proxy.transport.listen_link import HttpUser, error_response, json_response
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
-from epochfence.mcp_proxy.transport.messages import OURSELVES, SENDER_KEYS, TRANSPORT_ERROR, protocol_error
-from epochfence.mcp_proxy.transport.token_owners import claims_of, digest, user_in
-from epochfence.mcp_proxy.transport.url_exchange import certificates
+from epochfence.mcp_proxy.transport.messages import PROXY_CLIENT_INFO, SENDER_KEYS, TRANSPORT_ERROR, build_rpc_error
+from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest
+from epochfence.mcp_proxy.transport.url_exchange import get_ssl_context
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("mcp-http"):
@@ -24,82 +24,90 @@ with extra("mcp-http"):
     from starlette.responses import Response
 
 METADATA_PATH: Final = "/.well-known/oauth-protected-resource"
-TRUSTED_S = 300.0
+TOKEN_CACHE_TTL_S = 300.0
 """Tokens must be revalidated periodically, because the fence replays stored results without contacting the server."""
-_TOKENS = 10_000
-_ANSWER_S = 30.0
-_METADATA: Final = re.compile(r'resource_metadata\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
-_ACCEPT: Final = {"Accept": "application/json, text/event-stream"}
-_LIST: Final = {
+_TOKEN_CACHE_SIZE = 10_000
+_REQUEST_TIMEOUT_S = 30.0
+_METADATA_PARAMETER: Final = re.compile(r'resource_metadata\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
+_ACCEPT_HEADER: Final = {"Accept": "application/json, text/event-stream"}
+_LIST_TOOLS_REQUEST: Final = {
     "method": "tools/list",
-    "params": {"_meta": dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))},
+    "params": {"_meta": dict(zip(SENDER_KEYS, ("2026-07-28", {}, PROXY_CLIENT_INFO), strict=True))},
 }
-_GREET: Final = {
+_INITIALIZE_REQUEST: Final = {
     "method": "initialize",
-    "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": OURSELVES},
+    "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO},
 }
 
 
-class Users:
+class UpstreamAuthenticator:
     """Maps tokens to users for one upstream server. `headers` are the extra headers from the config."""
 
     def __init__(self, url: str, headers: dict[str, str]) -> None:
         self.url = url
         self.headers = headers
-        self._known: BoundedDict[str, tuple[User, float]] = BoundedDict(_TOKENS)
+        self._token_cache: BoundedDict[str, tuple[HttpUser, float]] = BoundedDict(_TOKEN_CACHE_SIZE)
         self._metadata_url: str | None = None
 
-    async def user_of(self, authorization: str | None, own_url: str) -> User | Response:
+    async def authenticate(self, authorization: str | None, proxy_url: str) -> HttpUser | Response:
         """Return the user for an `Authorization` header (anonymous if there is none), or an error response."""
         if not authorization:
-            return User("", None)
-        user, since_s = self._known.get(authorization, (None, 0))
-        if user is not None and time.monotonic() - since_s < TRUSTED_S:
+            return HttpUser("", None)
+        user, validated_at_s = self._token_cache.get(authorization, (None, 0))
+        if user is not None and time.monotonic() - validated_at_s < TOKEN_CACHE_TTL_S:
             return user
         try:
-            user_or_refusal = await self._examine(authorization, user, own_url)
+            user_or_error = await self._validate_token(authorization, user, proxy_url)
         except (httpx2.HTTPError, UnicodeError) as error:
-            return refusal(502, TRANSPORT_ERROR, f"the server cannot be asked about the token ({type(error).__name__})")
-        self._known.pop(authorization, None)
-        if isinstance(user_or_refusal, User):
-            self._known[authorization] = user_or_refusal, time.monotonic()
-        return user_or_refusal
+            return error_response(
+                502, TRANSPORT_ERROR, f"the server cannot be asked about the token ({type(error).__name__})"
+            )
+        self._token_cache.pop(authorization, None)
+        if isinstance(user_or_error, HttpUser):
+            self._token_cache[authorization] = user_or_error, time.monotonic()
+        return user_or_error
 
-    async def _examine(self, authorization: str, known: User | None, own_url: str) -> User | Response:
+    async def _validate_token(
+        self, authorization: str, cached_user: HttpUser | None, proxy_url: str
+    ) -> HttpUser | Response:
         """Check a token against the server, and return its user or an error response.
 
         JWT claims can be forged, so they are trusted only if the server accepts the token and rejects a copy with a
         corrupted signature. Otherwise each token is treated as a separate user.
         """
-        answer = await self._try(authorization)
-        if answer.status_code in (401, 403):
-            challenge = {"WWW-Authenticate": self.challenge(own_url, answer.headers.get("www-authenticate", ""))}
-            error = protocol_error(None, TRANSPORT_ERROR, "the server refuses the token")
-            return json_response(error, answer.status_code, challenge)
-        if known is not None:
-            return known
-        _raise_if_unavailable(answer)
+        response = await self._send_probe(authorization)
+        if response.status_code in (401, 403):
+            challenge = {
+                "WWW-Authenticate": self.rewrite_challenge(proxy_url, response.headers.get("www-authenticate", ""))
+            }
+            error = build_rpc_error(None, TRANSPORT_ERROR, "the server refuses the token")
+            return json_response(error, response.status_code, challenge)
+        if cached_user is not None:
+            return cached_user
+        _raise_if_unavailable(response)
         # A redirect may have turned the POST into a GET, whose success says nothing about the token.
-        if (claims := claims_of(authorization)) and answer.is_success and answer.request.method == "POST":
-            signed, _, signature = authorization.rpartition(".")
-            copy = await self._try(f"{signed}.{'B' if signature[0] == 'A' else 'A'}{signature[1:]}")
-            _raise_if_unavailable(copy)
-            if copy.status_code == 401:
-                return User(user_in(claims), authorization, is_named=True)
-        return User(f"the user of the token {digest(authorization)}", authorization)
+        if (claims := parse_jwt_claims(authorization)) and response.is_success and response.request.method == "POST":
+            signed_part, _, signature = authorization.rpartition(".")
+            tampered_response = await self._send_probe(
+                f"{signed_part}.{'B' if signature[0] == 'A' else 'A'}{signature[1:]}"
+            )
+            _raise_if_unavailable(tampered_response)
+            if tampered_response.status_code == 401:
+                return HttpUser(derive_user_name(claims), authorization, is_named=True)
+        return HttpUser(f"the user of the token {short_digest(authorization)}", authorization)
 
-    async def _try(self, authorization: str | None) -> httpx2.Response:
+    async def _send_probe(self, authorization: str | None) -> httpx2.Response:
         """Send a harmless request: a sessionless `tools/list`, falling back to `initialize` for older servers."""
-        headers = self.headers | _ACCEPT | ({"Authorization": authorization} if authorization else {})
-        async with _client(headers) as http:
-            headers_of_list = {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/list"}
-            answer = await self._post(http, _LIST, headers_of_list)
-            if not answer.is_success and answer.status_code not in (401, 403):
-                answer = await self._post(http, _GREET, {})
-                if session := answer.headers.get(SESSION_HEADER):
+        headers = self.headers | _ACCEPT_HEADER | ({"Authorization": authorization} if authorization else {})
+        async with _create_http_client(headers) as http:
+            list_headers = {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/list"}
+            response = await self._post(http, _LIST_TOOLS_REQUEST, list_headers)
+            if not response.is_success and response.status_code not in (401, 403):
+                response = await self._post(http, _INITIALIZE_REQUEST, {})
+                if session_id := response.headers.get(SESSION_HEADER):
                     with suppress(httpx2.HTTPError):
-                        await http.delete(answer.url, headers={SESSION_HEADER: session})
-        return answer
+                        await http.delete(response.url, headers={SESSION_HEADER: session_id})
+        return response
 
     async def _post(
         self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
@@ -107,80 +115,82 @@ class Users:
         """POST a request and record any OAuth metadata URL in the response. The body is not read."""
         async with http.stream(
             "POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=headers
-        ) as answer:
-            self._learn_metadata_url(answer.headers.get("www-authenticate", ""))
-            return answer
+        ) as response:
+            self._record_metadata_url(response.headers.get("www-authenticate", ""))
+            return response
 
-    async def are_asked_for_tokens(self) -> bool:
+    async def probe_requires_token(self) -> bool:
         """Return whether the server responds with 401 to an anonymous request. False if it is unreachable."""
         with suppress(httpx2.HTTPError):
-            return bool((await self._try(None)).status_code == 401)
+            return bool((await self._send_probe(None)).status_code == 401)
         return False
 
-    def _learn_metadata_url(self, challenge: str) -> None:
+    def _record_metadata_url(self, challenge: str) -> None:
         """Record the metadata URL from a `WWW-Authenticate` header, if it uses HTTPS or the server's origin."""
-        if match := _METADATA.search(challenge):
+        if match := _METADATA_PARAMETER.search(challenge):
             with suppress(ValueError):
                 url = urljoin(self.url, match[1] or match[2] or "")
-                if url.startswith(("https://", f"{_origin(self.url)}/")):
+                if url.startswith(("https://", f"{_get_origin(self.url)}/")):
                     self._metadata_url = url
 
-    def challenge(self, own_url: str, header: str) -> str:
+    def rewrite_challenge(self, proxy_url: str, header: str) -> str:
         """Rewrite the server's `WWW-Authenticate` header to point at the proxy's copy of the metadata.
 
         Clients reject metadata whose `resource` differs from the URL they called.
         """
-        self._learn_metadata_url(header)
-        address = urlsplit(own_url)
-        ours = f'resource_metadata="{_origin(own_url)}{METADATA_PATH}{address.path}"'
-        header = "".join(letter for letter in header if " " <= letter <= "~").strip() or "Bearer"
-        if _METADATA.search(header):
-            return _METADATA.sub(lambda _: ours, header)
-        return f"{header}{', ' if '=' in header else ' '}{ours}"
+        self._record_metadata_url(header)
+        address = urlsplit(proxy_url)
+        proxy_parameter = f'resource_metadata="{_get_origin(proxy_url)}{METADATA_PATH}{address.path}"'
+        header = "".join(char for char in header if " " <= char <= "~").strip() or "Bearer"
+        if _METADATA_PARAMETER.search(header):
+            return _METADATA_PARAMETER.sub(lambda _: proxy_parameter, header)
+        return f"{header}{', ' if '=' in header else ' '}{proxy_parameter}"
 
-    async def metadata(self, own_url: str) -> Response:
+    async def fetch_metadata(self, proxy_url: str) -> Response:
         """Return the server's Protected Resource Metadata (RFC 9728), with the proxy's URL as the resource."""
-        origin = _origin(self.url)
+        origin = _get_origin(self.url)
         if self._metadata_url is None:
             # Provoke a 401 to discover the metadata URL.
-            await self.are_asked_for_tokens()
-        usual = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
-        async with _client({}) as http:
-            for url in filter(None, [self._metadata_url, *usual]):
-                if "authorization_servers" in (document := await _document(http, url)):
+            await self.probe_requires_token()
+        well_known_urls = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
+        async with _create_http_client({}) as http:
+            for url in filter(None, [self._metadata_url, *well_known_urls]):
+                if "authorization_servers" in (document := await _fetch_json_object(http, url)):
                     # The signed copy still contains the upstream URL.
                     document.pop("signed_metadata", None)
-                    return json_response(document | {"resource": own_url})
-            if "issuer" in await _document(http, f"{origin}/.well-known/oauth-authorization-server"):
+                    return json_response(document | {"resource": proxy_url})
+            if "issuer" in await _fetch_json_object(http, f"{origin}/.well-known/oauth-authorization-server"):
                 # MCP 2025-03-26 has no resource metadata: the server's origin is its authorization server.
-                return json_response({"resource": own_url, "authorization_servers": [origin]})
+                return json_response({"resource": proxy_url, "authorization_servers": [origin]})
         return Response("the server has no metadata for OAuth\n", 404)
 
 
-def _client(headers: dict[str, str]) -> httpx2.AsyncClient:
+def _create_http_client(headers: dict[str, str]) -> httpx2.AsyncClient:
     """Create a client that follows only same-origin redirects, because the headers may contain secrets."""
 
-    async def stay(response: httpx2.Response) -> None:
-        here = str(response.url)
-        if response.has_redirect_location and _origin(urljoin(here, response.headers["location"])) != _origin(here):
+    async def reject_cross_origin_redirect(response: httpx2.Response) -> None:
+        current_url = str(response.url)
+        if response.has_redirect_location and _get_origin(
+            urljoin(current_url, response.headers["location"])
+        ) != _get_origin(current_url):
             raise httpx2.TooManyRedirects("a redirect to another origin")
 
     return httpx2.AsyncClient(
         headers=headers,
-        verify=certificates(),
-        timeout=_ANSWER_S,
+        verify=get_ssl_context(),
+        timeout=_REQUEST_TIMEOUT_S,
         follow_redirects=True,
-        event_hooks={"response": [stay]},
+        event_hooks={"response": [reject_cross_origin_redirect]},
     )
 
 
-def _raise_if_unavailable(answer: httpx2.Response) -> None:
+def _raise_if_unavailable(response: httpx2.Response) -> None:
     """Raise HTTPStatusError on 429 or 5xx, so that an outage cannot change which user a token maps to."""
-    if answer.status_code == 429 or answer.is_server_error:
-        answer.raise_for_status()
+    if response.status_code == 429 or response.is_server_error:
+        response.raise_for_status()
 
 
-async def _document(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
+async def _fetch_json_object(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
     """Fetch a JSON object. Return an empty dict on any failure."""
     with suppress(httpx2.HTTPError, httpx2.InvalidURL, ValueError, RecursionError):
         document = (await http.get(url)).raise_for_status().json()
@@ -189,6 +199,6 @@ async def _document(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
     return {}
 
 
-def _origin(url: str) -> str:
+def _get_origin(url: str) -> str:
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc}"

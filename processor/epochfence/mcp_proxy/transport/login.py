@@ -10,9 +10,14 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import ServerConfig, read_config
-from epochfence.mcp_proxy.transport.oauth_refresh import REDIRECT_URI, auth_of
-from epochfence.mcp_proxy.transport.servers import Greeting, secret_for
-from epochfence.mcp_proxy.transport.token_owners import claims_of, has_own_authorization, login_of, user_in
+from epochfence.mcp_proxy.transport.oauth_refresh import DEFAULT_REDIRECT_URI, create_user_auth
+from epochfence.mcp_proxy.transport.servers import Handshake, resolve_client_secret
+from epochfence.mcp_proxy.transport.token_owners import (
+    derive_user_name,
+    get_stored_login,
+    has_authorization_header,
+    parse_jwt_claims,
+)
 from epochfence.text.input import at_home
 
 with extra("mcp-http"):
@@ -26,12 +31,12 @@ with extra("mcp-http"):
     )
 
 
-def _auth_here(server: ServerConfig) -> UserAuth:
+def _create_auth_from_environment(server: ServerConfig) -> UserAuth:
     """Create the OAuth client, expanding `${NAME}` in the client secret from this process's environment."""
-    return auth_of(server, secret_for(server, Greeting(dict(os.environ), ".")))
+    return create_user_auth(server, resolve_client_secret(server, Handshake(dict(os.environ), ".")))
 
 
-def server_named(target: str) -> ServerConfig:
+def resolve_login_target(target: str) -> ServerConfig:
     """Resolve a URL or config path to a server. Raises UsageError unless it is a valid HTTP server."""
     if target.startswith(("http://", "https://")):
         try:
@@ -46,34 +51,34 @@ def server_named(target: str) -> ServerConfig:
 
 async def sign_in(server: ServerConfig) -> str:
     """Run the browser sign-in, store the tokens, and return the user's name. Raises EpochfenceError."""
-    if has_own_authorization(server):
+    if has_authorization_header(server):
         raise UsageError("`headers` has `Authorization`, so a login would not be used: remove that header first")
-    login = login_of(server)
-    auth = _auth_here(server)
+    login = get_stored_login(server)
+    auth = _create_auth_from_environment(server)
     try:
-        login.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        challenge = _challenge_for(server, login.wanted_scopes)
+        login.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        challenge = _build_scope_challenge(server, login.pending_scopes)
         # Clear these first, so that a scope the provider rejects cannot break every later login.
-        login.forget_wanted_scopes()
+        login.clear_pending_scopes()
         await authorize_in_browser(auth, challenge)
         tokens = await auth.get_tokens()
         assert tokens is not None, "they were stored a moment ago"
-        claims = claims_of(f"Bearer {tokens.access_token}")
-        user = user_in(claims) if claims else f"the user of the login {server.oauth.account}".strip()
-        login.belongs_to(user)
+        claims = parse_jwt_claims(f"Bearer {tokens.access_token}")
+        user = derive_user_name(claims) if claims else f"the user of the login {server.oauth.account}".strip()
+        login.save_user(user)
     except PreRegistrationRequiredError as error:
         raise UsageError(
-            f"{error.issuer} registers no clients by itself. Register one there with the redirect URI {REDIRECT_URI}, "
+            f"{error.issuer} registers no clients by itself. Register one there with the redirect URI {DEFAULT_REDIRECT_URI}, "
             f'and put its `client_id` and issuer = "{error.issuer}" into [server.oauth] of the config'
         ) from None
     except (OAuthError, httpx2.HTTPError) as error:
         raise EpochfenceError(f"the login has failed: {error}") from None
     except OSError as error:
-        raise UsageError(f"the tokens cannot be stored in {login.folder}: {error.strerror}") from None
+        raise UsageError(f"the tokens cannot be stored in {login.directory}: {error.strerror}") from None
     return user
 
 
-def _challenge_for(server: ServerConfig, scopes: list[str]) -> Challenge | None:
+def _build_scope_challenge(server: ServerConfig, scopes: list[str]) -> Challenge | None:
     """Build an `insufficient_scope` challenge, which makes the SDK request these scopes on top of the existing ones."""
     if not scopes or server.url is None:
         return None
@@ -82,12 +87,12 @@ def _challenge_for(server: ServerConfig, scopes: list[str]) -> Challenge | None:
 
 async def sign_out(server: ServerConfig) -> bool | None:
     """Delete the stored tokens. Return whether the provider also revoked them, or None if nobody was signed in."""
-    login = login_of(server)
+    login = get_stored_login(server)
     if not login.user:
         return None
     try:
-        is_revoked: bool = await _auth_here(server).delete_tokens()
+        is_revoked: bool = await _create_auth_from_environment(server).delete_tokens()
     except (OAuthError, EpochfenceError):
         is_revoked = False
-    shutil.rmtree(login.folder)
+    shutil.rmtree(login.directory)
     return is_revoked

@@ -13,9 +13,9 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final, NamedTuple, Protocol
 
-Message = dict[str, Any]
-OURSELVES = {"name": "epochfence", "version": "1"}
-OWN_ID = "epochfence-"
+RpcMessage = dict[str, Any]
+PROXY_CLIENT_INFO = {"name": "epochfence", "version": "1"}
+PROXY_ID_PREFIX = "epochfence-"
 """Prefix for the ids of requests that the proxy itself sends."""
 METHOD_NOT_FOUND: Final = -32601
 INVALID_REQUEST: Final = -32600
@@ -25,21 +25,21 @@ VERSION_KEY: Final = "io.modelcontextprotocol/protocolVersion"
 """The `_meta` key present in every request of MCP 2026-07-28, which has no `initialize` handshake."""
 SENDER_KEYS: Final = (VERSION_KEY, "io.modelcontextprotocol/clientCapabilities", "io.modelcontextprotocol/clientInfo")
 """The `_meta` keys that describe the client in MCP 2026-07-28."""
-REQUEST_KEY: Final = "epochfence/request"
+RELATED_REQUEST_KEY: Final = "epochfence/request"
 """An internal `_meta` key that tells the HTTP listener which request a log message belongs to."""
 TRANSPORT_ERROR: Final = -32000
 
 _FAULT_KEY: Final = "epochfence/transport"
 # Oversized lines are never parsed. These patterns recover the id and message type from their first and last bytes.
 _EDGE_BYTES: Final = 1_024
-_ID: Final = rb'"id"\s*:\s*(-?\d{1,20}|"[^"\\]*")'
-_OTHER: Final = rb'"(?:jsonrpc|method)"\s*:\s*"[^"\\]*"'
-_ID_AT_START: Final = re.compile(rb"\A\s*\{\s*(?:%s\s*,\s*)*%s\s*," % (_OTHER, _ID))
-_ID_AT_END: Final = re.compile(rb",\s*%s\s*(?:,\s*%s\s*)*\}\s*\Z" % (_ID, _OTHER))
-_PARAMS_FIRST: Final = re.compile(rb'\A\s*\{\s*(?:(?:%s|%s)\s*,\s*)*"params"' % (_OTHER, _ID))
+_ID_FIELD: Final = rb'"id"\s*:\s*(-?\d{1,20}|"[^"\\]*")'
+_ENVELOPE_FIELD: Final = rb'"(?:jsonrpc|method)"\s*:\s*"[^"\\]*"'
+_ID_AT_START: Final = re.compile(rb"\A\s*\{\s*(?:%s\s*,\s*)*%s\s*," % (_ENVELOPE_FIELD, _ID_FIELD))
+_ID_AT_END: Final = re.compile(rb",\s*%s\s*(?:,\s*%s\s*)*\}\s*\Z" % (_ID_FIELD, _ENVELOPE_FIELD))
+_PARAMS_FIRST: Final = re.compile(rb'\A\s*\{\s*(?:(?:%s|%s)\s*,\s*)*"params"' % (_ENVELOPE_FIELD, _ID_FIELD))
 
 
-class RealServer(Protocol):
+class UpstreamServer(Protocol):
     """The MCP server behind the proxy: a subprocess or an HTTP endpoint."""
 
     async def start(self) -> None:
@@ -51,7 +51,7 @@ class RealServer(Protocol):
     def lines(self) -> AsyncIterator[bytes]:
         """Yield the server's messages until it exits."""
 
-    def end_input(self) -> None:
+    def close_input(self) -> None:
         """Signal that no more messages will be sent. The server may finish its work and exit."""
 
     async def close(self) -> None:
@@ -69,50 +69,50 @@ class TransportFault(StrEnum):
     """The request may have run."""
 
 
-def fault_error(
+def build_fault_error(
     request_id: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
 ) -> dict[str, Any]:
     error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
     return {"jsonrpc": "2.0", "id": request_id, "error": error}
 
 
-def fault_of(message: dict[str, Any]) -> TransportFault | None:
+def get_transport_fault(message: dict[str, Any]) -> TransportFault | None:
     """Return the fault that a response is tagged with, or None if the response came from the server."""
-    named = object_in(object_in(message, "error"), "data").get(_FAULT_KEY)
-    return next((fault for fault in TransportFault if fault == named), None)
+    fault_value = get_object(get_object(message, "error"), "data").get(_FAULT_KEY)
+    return next((fault for fault in TransportFault if fault == fault_value), None)
 
 
-class ServerAnswer(NamedTuple):
+class ServerResponse(NamedTuple):
     """A parsed response from the upstream server, with its raw line."""
 
-    message: Message
+    message: RpcMessage
     line: bytes
 
     @property
     def result(self) -> dict[str, Any]:
         """The result object. Empty for an error response."""
-        return object_in(self.message, "result")
+        return get_object(self.message, "result")
 
     @property
     def never_ran(self) -> bool:
         """Whether the transport knows that the request did not run."""
-        return fault_of(self.message) in (TransportFault.SIGN_IN, TransportFault.REFUSED)
+        return get_transport_fault(self.message) in (TransportFault.SIGN_IN, TransportFault.REFUSED)
 
     @property
     def is_lost(self) -> bool:
         """Whether this is a synthesized error for a lost response. The request may have run."""
-        return fault_of(self.message) is TransportFault.LOST
+        return get_transport_fault(self.message) is TransportFault.LOST
 
 
 def to_line(message: object) -> bytes:
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
 
 
-def protocol_error(request_id: object, code: int, message: str) -> Message:
+def build_rpc_error(request_id: object, code: int, message: str) -> RpcMessage:
     return {"jsonrpc": "2.0", "id": request_id, "error": {"code": code, "message": message}}
 
 
-def message_in(line: bytes) -> Message | None:
+def parse_message(line: bytes) -> RpcMessage | None:
     """Parse a line of server output. Return None unless it is a JSON object: some servers also log to stdout."""
     with suppress(ValueError, RecursionError):
         message = parse_line(line)
@@ -129,10 +129,10 @@ def parse_line(line: bytes) -> Any:
     try:
         return json.loads(line)
     except ValueError:
-        return json.loads(line.decode("utf-8", "replace"), strict=False, parse_int=_number)
+        return json.loads(line.decode("utf-8", "replace"), strict=False, parse_int=_parse_int)
 
 
-def _number(digits: str) -> float:
+def _parse_int(digits: str) -> float:
     """Parse a JSON integer, falling back to float if it exceeds Python's digit limit."""
     try:
         return int(digits)
@@ -140,81 +140,83 @@ def _number(digits: str) -> float:
         return float(digits)
 
 
-def is_id(value: object) -> bool:
+def is_valid_id(value: object) -> bool:
     """Return whether a value is usable as a request id or progress token."""
     return isinstance(value, str | int | float)
 
 
-def id_text(request_id: object) -> str:
+def normalize_id(request_id: object) -> str:
     """Normalize an id for comparison. Some servers respond to id 1 with "1" or 1.0, which the SDKs accept."""
     return str(int(request_id)) if isinstance(request_id, float) and request_id.is_integer() else str(request_id)
 
 
-def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
+def get_object(parent: dict[str, Any], name: str) -> dict[str, Any]:
     """Return `parent[name]` if it is a dict, otherwise an empty dict."""
     value = parent.get(name)
     return value if isinstance(value, dict) else {}
 
 
-def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
+def extract_sender_meta(meta: dict[str, Any]) -> dict[str, Any]:
     return {name: meta[name] for name in SENDER_KEYS if name in meta}
 
 
-def name_parameter(method: str) -> str | None:
+def get_name_parameter(method: str) -> str | None:
     """Return the parameter to mirror in the `Mcp-Name` header for `tasks/*` methods. The SDK covers the others."""
     return "taskId" if method in ("tasks/get", "tasks/update", "tasks/cancel") else None
 
 
-def too_long(what: str) -> str:
-    return f"{what} is longer than the limit of {MESSAGE_MAX_BYTES >> 20} MiB"
+def format_size_error(subject: str) -> str:
+    return f"{subject} is longer than the limit of {MESSAGE_MAX_BYTES >> 20} MiB"
 
 
-class LongLine(NamedTuple):
+class OversizedLine(NamedTuple):
     """A line over the size limit. `request_id` is None unless the id is at either end, where all SDKs put it."""
 
-    number: object
-    is_answer: bool
+    request_id: object
+    is_response: bool
 
-    def errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
+    def build_errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
         """Return `(error line for the sender, error line for the receiver)`, exactly one of which is None.
 
         An oversized response is replaced with an error for the receiver waiting on it. Any other message is bounced to
         its sender. `sender` is "client" or "server" and appears in the error text.
         """
-        if self.is_answer and self.number is not None:
-            error = fault_error(self.number, TransportFault.LOST, too_long(f"the answer of the {sender}"))
+        if self.is_response and self.request_id is not None:
+            error = build_fault_error(
+                self.request_id, TransportFault.LOST, format_size_error(f"the answer of the {sender}")
+            )
             return None, json.dumps(error).encode() + b"\n"
-        error = fault_error(self.number, TransportFault.REFUSED, too_long("the message"))
+        error = build_fault_error(self.request_id, TransportFault.REFUSED, format_size_error("the message"))
         return json.dumps(error).encode() + b"\n", None
 
 
-async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLine]:
+async def read_lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes | OversizedLine]:
     """Yield the lines of a stream. Discard any line over the reader's limit, and yield an `OversizedLine` instead."""
-    start = end = b""  # the first and the last bytes of a line that is being skipped
+    head = tail = b""  # the first and the last bytes of a line that is being skipped
     while True:
         try:
             line = await reader.readuntil(b"\n")
         except asyncio.LimitOverrunError as error:
-            part = await reader.readexactly(error.consumed)
-            start = start or part[:_EDGE_BYTES]
-            end = (end + part[-_EDGE_BYTES:])[-_EDGE_BYTES:]
-            del part
+            chunk = await reader.readexactly(error.consumed)
+            head = head or chunk[:_EDGE_BYTES]
+            tail = (tail + chunk[-_EDGE_BYTES:])[-_EDGE_BYTES:]
+            del chunk
             continue
         except asyncio.IncompleteReadError as error:
             line = error.partial
-            if not line and not start:
+            if not line and not head:
                 return
-        if start:
-            yield long_line(start, end + line[-_EDGE_BYTES:])
+        if head:
+            yield inspect_oversized_line(head, tail + line[-_EDGE_BYTES:])
         else:
             yield line
-        start = end = b""
+        head = tail = b""
 
 
-def long_line(start: bytes, end: bytes) -> LongLine:
+def inspect_oversized_line(head: bytes, tail: bytes) -> OversizedLine:
     """Recover the id and message type from the first and last bytes of an oversized line."""
     request_id = None
-    if match := _ID_AT_START.search(start) or _ID_AT_END.search(end):
+    if match := _ID_AT_START.search(head) or _ID_AT_END.search(tail):
         with suppress(ValueError):
             request_id = json.loads(match[1])
-    return LongLine(request_id, is_answer=_PARAMS_FIRST.search(start) is None)
+    return OversizedLine(request_id, is_response=_PARAMS_FIRST.search(head) is None)

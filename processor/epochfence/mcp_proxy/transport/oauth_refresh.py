@@ -9,7 +9,7 @@ from typing import Final
 
 from epochfence.errors import UsageError, extra
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport.token_owners import Login, login_of
+from epochfence.mcp_proxy.transport.token_owners import StoredLogin, get_stored_login
 
 with extra("mcp-http"):
     import httpx2
@@ -26,11 +26,11 @@ with extra("mcp-http"):
 # Silence the SDK, which logs unparseable messages in full, including tool arguments and results.
 logging.getLogger("mcp.client").setLevel(logging.CRITICAL + 1)
 
-REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
+DEFAULT_REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
 """For pre-registered OAuth clients. The port is fixed because the URI must match the registration."""
 
 
-def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
+def create_user_auth(server: ServerConfig, client_secret: str | None) -> UserAuth:
     """Create the SDK auth handler that sends and refreshes the stored token.
 
     It never opens a browser. Raises UsageError if the URL or OAuth settings are invalid.
@@ -38,17 +38,17 @@ def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
     assert server.url is not None, "only a server behind a URL has a login"
     oauth = server.oauth
     client = None
-    redirect_uri = oauth.redirect_uri or (REDIRECT_URI if oauth.client_id else None)
+    redirect_uri = oauth.redirect_uri or (DEFAULT_REDIRECT_URI if oauth.client_id else None)
     try:
         if oauth.client_id is not None and oauth.issuer is not None:
-            client = RegisteredClient(issuer=oauth.issuer, client_id=oauth.client_id, client_secret=secret)
+            client = RegisteredClient(issuer=oauth.issuer, client_id=oauth.client_id, client_secret=client_secret)
         settings = ServerSettings(
             client=client,
             scopes=oauth.scopes,
             redirect_uri=redirect_uri,
             allow_fixed_redirect_uri=client is not None,  # this client is only used with its issuer
         )
-        store = FileOAuthStore(login_of(server).folder, encryption_key=None)
+        store = FileOAuthStore(get_stored_login(server).directory, encryption_key=None)
         app = OAuthApp("epochfence", store=store, server_settings={server.url: settings})
         return app.auth(server.url, user_id="owner")
     except (ValueError, OAuthError) as error:
@@ -58,7 +58,7 @@ def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
 class LoginAuth(httpx2.Auth):
     """Sends the stored token, provided that it still belongs to the user who started the session."""
 
-    def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
+    def __init__(self, user: str, login: StoredLogin, auth: UserAuth) -> None:
         self._user = user
         self._login = login
         self._auth = auth

@@ -8,7 +8,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from epochfence.mcp_proxy.transport.messages import REQUEST_KEY, Message, id_text, is_id, object_in
+from epochfence.mcp_proxy.transport.messages import (
+    RELATED_REQUEST_KEY,
+    RpcMessage,
+    get_object,
+    is_valid_id,
+    normalize_id,
+)
 
 _SUBSCRIPTION_KEY: Final = "io.modelcontextprotocol/subscriptionId"
 """The `_meta` key in a subscription's messages that holds the id of the subscribing request."""
@@ -18,103 +24,105 @@ _SUBSCRIPTION_KEY: Final = "io.modelcontextprotocol/subscriptionId"
 class OpenRequest:
     """A request awaiting its response. The id and progress token are the ones sent to the server."""
 
-    number: Any
+    request_id: Any
     method: str
     progress_token: Any = None
 
 
 @dataclass(eq=False, kw_only=True)
-class RenamedRequest(OpenRequest):
+class RemappedRequest(OpenRequest):
     """A request forwarded under a new id, because the client's id may already be in use."""
 
-    client_number: Any
-    client_token: Any
+    client_request_id: Any
+    client_progress_token: Any
 
-    def for_server(self, request: Message) -> Message:
+    def remap_for_server(self, request: RpcMessage) -> RpcMessage:
         """Copy the client's request, substituting the server-side id and progress token."""
-        renamed = request | {"id": self.number}
-        if self.progress_token != self.client_token:
+        remapped = request | {"id": self.request_id}
+        if self.progress_token != self.client_progress_token:
             meta = request["params"]["_meta"] | {"progressToken": self.progress_token}
-            renamed["params"] = request["params"] | {"_meta": meta}
-        return renamed
+            remapped["params"] = request["params"] | {"_meta": meta}
+        return remapped
 
-    def for_client(self, message: Message) -> Message:
+    def remap_for_client(self, message: RpcMessage) -> RpcMessage:
         """Copy a server message related to this request, restoring the client's id and progress token."""
         message = dict(message)
-        part = "params"
+        payload_key = "params"
         if "method" not in message:
-            message["id"] = self.client_number
-            part = "result"
-        values = dict(object_in(message, part))
-        if self.progress_token is not None and values.get("progressToken") == self.progress_token:
-            values["progressToken"] = self.client_token
-        if object_in(values, "_meta").get(_SUBSCRIPTION_KEY) == self.number:
-            values["_meta"] = values["_meta"] | {_SUBSCRIPTION_KEY: self.client_number}
-        if values:
-            message[part] = values
+            message["id"] = self.client_request_id
+            payload_key = "result"
+        payload = dict(get_object(message, payload_key))
+        if self.progress_token is not None and payload.get("progressToken") == self.progress_token:
+            payload["progressToken"] = self.client_progress_token
+        if get_object(payload, "_meta").get(_SUBSCRIPTION_KEY) == self.request_id:
+            payload["_meta"] = payload["_meta"] | {_SUBSCRIPTION_KEY: self.client_request_id}
+        if payload:
+            message[payload_key] = payload
         return message
 
 
-Entry = TypeVar("Entry", bound=OpenRequest)
+RequestT = TypeVar("RequestT", bound=OpenRequest)
 
 
-class OpenRequests(Generic[Entry]):
+class OpenRequests(Generic[RequestT]):
     """The open requests on one connection, oldest first. The ids 1, 1.0 and "1" are treated as equal."""
 
     def __init__(self) -> None:
-        self._by_id: dict[str, Entry] = {}
+        self._by_id: dict[str, RequestT] = {}
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[RequestT]:
         return iter(self._by_id.values())
 
     def __len__(self) -> int:
         return len(self._by_id)
 
-    def add(self, request: Entry) -> None:
+    def add(self, request: RequestT) -> None:
         """Add a request as the newest entry, replacing any with the same id."""
-        self.pop(request.number)
-        self._by_id[id_text(request.number)] = request
+        self.pop(request.request_id)
+        self._by_id[normalize_id(request.request_id)] = request
 
-    def get(self, request_id: object) -> Entry | None:
-        return None if not is_id(request_id) else self._by_id.get(id_text(request_id))
+    def get(self, request_id: object) -> RequestT | None:
+        return None if not is_valid_id(request_id) else self._by_id.get(normalize_id(request_id))
 
-    def pop(self, request_id: object) -> Entry | None:
-        return None if not is_id(request_id) else self._by_id.pop(id_text(request_id), None)
+    def pop(self, request_id: object) -> RequestT | None:
+        return None if not is_valid_id(request_id) else self._by_id.pop(normalize_id(request_id), None)
 
-    def pop_all(self) -> list[Entry]:
+    def pop_all(self) -> list[RequestT]:
         requests = list(self)
         self._by_id.clear()
         return requests
 
-    def about(self, message: Message) -> Entry | None:
+    def find_related(self, message: RpcMessage) -> RequestT | None:
         """Find the request that a server message refers to by response id, progress token or `_meta` key."""
         if "method" not in message:
             return self.get(message.get("id"))
-        params = object_in(message, "params")
+        params = get_object(message, "params")
         token = params.get("progressToken")
         if token is not None:
             newest_first = reversed(self._by_id.values())
             return next((request for request in newest_first if request.progress_token == token), None)
-        meta = object_in(params, "_meta")
-        return self.get(meta.get(REQUEST_KEY, meta.get(_SUBSCRIPTION_KEY)))
+        meta = get_object(params, "_meta")
+        return self.get(meta.get(RELATED_REQUEST_KEY, meta.get(_SUBSCRIPTION_KEY)))
 
 
-def names_a_request(message: Message) -> bool:
+def has_request_reference(message: RpcMessage) -> bool:
     """Return whether a server message identifies its request. Over stdio, logs and server-initiated requests do not."""
-    params = object_in(message, "params")
-    meta = object_in(params, "_meta")
-    return "method" not in message or "progressToken" in params or REQUEST_KEY in meta or _SUBSCRIPTION_KEY in meta
+    params = get_object(message, "params")
+    meta = get_object(params, "_meta")
+    return (
+        "method" not in message or "progressToken" in params or RELATED_REQUEST_KEY in meta or _SUBSCRIPTION_KEY in meta
+    )
 
 
-def remove_request_key(message: Message) -> None:
+def strip_related_request_key(message: RpcMessage) -> None:
     """Remove the internal request id that `UrlServer` adds to log messages, before a client sees it."""
-    params = object_in(message, "params")
-    meta = object_in(params, "_meta")
-    if REQUEST_KEY in meta:
-        del meta[REQUEST_KEY]
+    params = get_object(message, "params")
+    meta = get_object(params, "_meta")
+    if RELATED_REQUEST_KEY in meta:
+        del meta[RELATED_REQUEST_KEY]
         if not meta:
             del params["_meta"]
 
 
-def progress_token_of(request: Message) -> Any:
-    return object_in(object_in(request, "params"), "_meta").get("progressToken")
+def get_progress_token(request: RpcMessage) -> Any:
+    return get_object(get_object(request, "params"), "_meta").get("progressToken")

@@ -14,29 +14,29 @@ from typing import Any, BinaryIO, NamedTuple
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, RealServer, lines_of
-from epochfence.mcp_proxy.transport.token_owners import Passed, has_own_authorization, login_of
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, UpstreamServer, read_lines
+from epochfence.mcp_proxy.transport.token_owners import ForwardedToken, get_stored_login, has_authorization_header
 from epochfence.system.process_groups import end_group, start_group
 
 log = Log()
 
 
-class Greeting(NamedTuple):
+class Handshake(NamedTuple):
     """The per-client data needed to start an upstream server, mostly from the client's first message to the daemon."""
 
     environment: dict[str, str]
     directory: str
-    errors: BinaryIO | None = None
+    stderr: BinaryIO | None = None
     """The client's stderr, which receives the server's error output."""
-    notes: Path | None = None
+    pid_directory: Path | None = None
     """Holds a PID file per server, so that the next daemon can stop the servers if this one is killed."""
     user: str = ""
     """A non-secret name for the owner of the token sent to an HTTP server. Empty if there is no token."""
-    passed: Passed | None = None
+    forwarded_token: ForwardedToken | None = None
     """Set if an HTTP client's own token is forwarded to the server."""
     over_http: bool = False
     """Whether the client connected through the HTTP listener (`--listen`)."""
-    files: tuple[tuple[int, int], ...] = ()
+    inherited_fds: tuple[tuple[int, int], ...] = ()
     """Descriptors for the server to inherit, as `(fd in the client, fd in the daemon)` pairs."""
 
 
@@ -44,83 +44,90 @@ class ServerNotStartedError(EpochfenceError):
     """The upstream server could not be started."""
 
 
-def server_of(config: ServerConfig, greeting: Greeting) -> RealServer:
+def create_server(config: ServerConfig, handshake: Handshake) -> UpstreamServer:
     """Create the configured server without starting it."""
     if config.command is not None:
-        command = [_at_home(word, greeting) for word in config.command]
-        return ServerProcess(command, greeting._replace(environment=environment_for(config, greeting)))
+        command = [_expand_home(argument, handshake) for argument in config.command]
+        return ServerProcess(command, handshake._replace(environment=resolve_environment(config, handshake)))
     try:
-        from epochfence.mcp_proxy.transport.url_server import url_server_of
+        from epochfence.mcp_proxy.transport.url_server import create_url_server
     except ModuleNotFoundError as error:
         raise ServerNotStartedError(f"the server is behind a URL: {error}") from None
-    headers = headers_for(config, greeting)
-    secret = secret_for(config, greeting)
-    return url_server_of(config, headers, secret, greeting.user, greeting.passed, names_requests=greeting.over_http)
+    headers = resolve_headers(config, handshake)
+    secret = resolve_client_secret(config, handshake)
+    return create_url_server(
+        config, headers, secret, handshake.user, handshake.forwarded_token, tag_log_messages=handshake.over_http
+    )
 
 
-def headers_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
-    return {name: _filled(value, greeting) for name, value in config.headers.items()}
+def resolve_headers(config: ServerConfig, handshake: Handshake) -> dict[str, str]:
+    return {name: _expand_variables(value, handshake) for name, value in config.headers.items()}
 
 
-def environment_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
-    of_config = {name: _filled(_at_home(value, greeting), greeting) for name, value in config.env.items()}
-    return greeting.environment | of_config
+def resolve_environment(config: ServerConfig, handshake: Handshake) -> dict[str, str]:
+    overrides = {
+        name: _expand_variables(_expand_home(value, handshake), handshake) for name, value in config.env.items()
+    }
+    return handshake.environment | overrides
 
 
-def _at_home(word: str, greeting: Greeting) -> str:
+def _expand_home(argument: str, handshake: Handshake) -> str:
     """Expand `~/path` and `--option=~/path`, since the server is not started through a shell."""
-    home = greeting.environment.get("HOME") or str(Path.home())
-    return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda match: (match[1] or "") + home, word)
+    home = handshake.environment.get("HOME") or str(Path.home())
+    return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda match: (match[1] or "") + home, argument)
 
 
-def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
+def resolve_client_secret(config: ServerConfig, handshake: Handshake) -> str | None:
     """Return the OAuth client secret, or None if there is none or the client brings its own token."""
     secret = config.oauth.client_secret
-    return None if secret is None or greeting.passed is not None else _filled(secret, greeting)
+    return None if secret is None or handshake.forwarded_token is not None else _expand_variables(secret, handshake)
 
 
-def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] | None = None) -> Greeting:
+def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[str, Any] | None = None) -> Handshake:
     """Return the handshake with its user set, from an HTTP client's `forwarded_user` or else the stored login."""
-    if config.url is None or has_own_authorization(config):
-        return greeting
-    if passed is None:
-        return greeting._replace(user=login_of(config).user)
-    return greeting._replace(user=passed["user"], passed=Passed(config.url, passed["user"], passed["authorization"]))
+    if config.url is None or has_authorization_header(config):
+        return handshake
+    if forwarded_user is None:
+        return handshake._replace(user=get_stored_login(config).user)
+    return handshake._replace(
+        user=forwarded_user["user"],
+        forwarded_token=ForwardedToken(config.url, forwarded_user["user"], forwarded_user["authorization"]),
+    )
 
 
-def _filled(value: str, greeting: Greeting) -> str:
+def _expand_variables(value: str, handshake: Handshake) -> str:
 
-    def variable(match: re.Match[str]) -> str:
-        if match[1] not in greeting.environment:
+    def substitute(match: re.Match[str]) -> str:
+        if match[1] not in handshake.environment:
             raise ServerNotStartedError(f"the client's environment has no ${match[1]}, which the config needs")
-        return greeting.environment[match[1]]
+        return handshake.environment[match[1]]
 
-    return re.sub(r"\$\{(\w+)\}", variable, value)
+    return re.sub(r"\$\{(\w+)\}", substitute, value)
 
 
 class ServerProcess:
     """An `UpstreamServer` that runs as a subprocess and communicates over stdio."""
 
-    def __init__(self, command: list[str], greeting: Greeting) -> None:
+    def __init__(self, command: list[str], handshake: Handshake) -> None:
         self._command = command
-        self._greeting = greeting
+        self._handshake = handshake
 
     async def start(self) -> None:
         """Start the server in its own process group. Raises ServerNotStartedError."""
-        greeting = self._greeting
+        handshake = self._handshake
         try:
             self._process = await start_group(
                 self._command,
-                environment=greeting.environment,
-                directory=greeting.directory,
-                files=dict(greeting.files),
-                errors=greeting.errors,
-                pid_files=greeting.notes,
+                environment=handshake.environment,
+                directory=handshake.directory,
+                files=dict(handshake.inherited_fds),
+                errors=handshake.stderr,
+                pid_files=handshake.pid_directory,
                 line_bytes=MESSAGE_MAX_BYTES,
             )
         except (OSError, ValueError) as error:
-            why = error.strerror if isinstance(error, OSError) else str(error)
-            raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {why}") from None
+            reason = error.strerror if isinstance(error, OSError) else str(error)
+            raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {reason}") from None
         self.pid = self._process.pid
 
     async def send(self, line: bytes) -> None:
@@ -133,25 +140,25 @@ class ServerProcess:
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield lines from stdout, replacing oversized messages with errors."""
         assert self._process.stdout is not None
-        async for line in lines_of(self._process.stdout):
+        async for line in read_lines(self._process.stdout):
             if isinstance(line, bytes):
                 yield line
-            elif line.number is not None:
-                back, onward = line.errors("server")
-                if back is not None:
-                    await self.send(back)
-                if onward is not None:
-                    yield onward
+            elif line.request_id is not None:
+                error_for_server, error_for_client = line.build_errors("server")
+                if error_for_server is not None:
+                    await self.send(error_for_server)
+                if error_for_client is not None:
+                    yield error_for_client
             else:
                 log.warning("a line of the server is over the limit, and is dropped")
 
-    def end_input(self) -> None:
+    def close_input(self) -> None:
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     async def close(self) -> None:
         """Close stdin, then escalate to SIGTERM and SIGKILL until the process group exits."""
-        self.end_input()
+        self.close_input()
         output = self._process.stdout
         assert output is not None
         # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.

@@ -19,43 +19,43 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S, PRESENCE_NOTICE, STREAM_NOTICE, Presence
+from epochfence.mcp_proxy.transport.client_presence import PRESENCE_METHOD, STREAM_METHOD, TURN_WINDOW_S, ClientPresence
 from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     METHOD_NOT_FOUND,
-    OURSELVES,
-    OWN_ID,
     PARSE_ERROR,
+    PROXY_CLIENT_INFO,
+    PROXY_ID_PREFIX,
     SENDER_KEYS,
     TRANSPORT_ERROR,
     VERSION_KEY,
-    LongLine,
-    Message,
-    RealServer,
-    ServerAnswer,
+    OversizedLine,
+    RpcMessage,
+    ServerResponse,
     TransportFault,
-    fault_of,
-    id_text,
-    is_id,
-    message_in,
-    object_in,
+    UpstreamServer,
+    build_rpc_error,
+    extract_sender_meta,
+    get_object,
+    get_transport_fault,
+    is_valid_id,
+    normalize_id,
     parse_line,
-    protocol_error,
-    sender_in,
+    parse_message,
     to_line,
 )
-from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, progress_token_of
-from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, tool_of
+from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, get_progress_token
+from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, parse_tool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
 
-PERSON_S = 1_800
+USER_INPUT_TIMEOUT_S = 1_800
 """How long a user has to respond when the server requests input. The call's deadline is paused meanwhile."""
-_DISCOVER_S = 15.0
-_ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
-_ABOUT_TOOLS = ("tools/call", "tools/list")
-_FREE_TASKS = 1_000
-_OPEN_REQUESTS = 10_000
+_DISCOVER_TIMEOUT_S = 15.0
+_TASK_METHODS = ("tasks/get", "tasks/cancel")
+_TOOL_METHODS = ("tools/call", "tools/list")
+_MAX_PASSTHROUGH_TASKS = 1_000
+_MAX_OPEN_REQUESTS = 10_000
 """Beyond this limit, the oldest pass-through or cancelled request is evicted."""
 
 
@@ -74,16 +74,16 @@ class Account(NamedTuple):
     """Digest of the identifying values, or empty if there are none. Different names mean different accounts."""
     environment: str = ""
     """Digest of every value that might matter. Equal digests mean the same account."""
-    lasting: str = ""
+    stable_name: str = ""
     """Like `name`, but unaffected by token rotation. Equal digests may mean the same account."""
-    process: str = ""
+    full_environment: str = ""
     """Digest of all variables, set only if the account is inferred from variable names. Never stored."""
-    released: str | None = None
+    legacy_environment: str | None = None
     """The `environment` that releases up to 0.4.0 stored for this client."""
 
     def owns(self, environment: str) -> bool:
         """Return whether a call stored with this `environment` digest belongs to this account."""
-        return environment in (self.environment, self.released)
+        return environment in (self.environment, self.legacy_environment)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -91,11 +91,11 @@ class SentRequest(OpenRequest):
     """A request sent to the server. `response_future` is None if the response passes through to the client."""
 
     tool: str = ""
-    sent_s: float = 0.0
-    answer: "asyncio.Future[ServerAnswer] | None" = None
-    hides_progress: bool = False
+    sent_at_s: float = 0.0
+    response_future: "asyncio.Future[ServerResponse] | None" = None
+    suppress_progress: bool = False
     """Set once the client has stopped waiting. Some clients disconnect on progress for a completed request."""
-    may_stay_unanswered: bool = False
+    is_cancelled: bool = False
     """Set once a cancellation is sent. The server may then never respond, and the client may reuse the id."""
 
 
@@ -106,21 +106,21 @@ class SessionFence:
         """Return whether calls to this tool go to `call` instead of directly to the server."""
         return False
 
-    async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
+    async def call(self, session: "Session", request: RpcMessage, line: bytes) -> bytes | None:
         """Run a fenced call. Return the response line for the client, or None to send nothing."""
         raise NotImplementedError
 
-    def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
+    def cancel(self, session: "Session", request_id: object, cancellation: RpcMessage | None) -> None:
         """Handle a cancellation, which may arrive after the response. `cancellation` is None if the client left."""
 
-    def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
+    def set_reading(self, session: "Session", request_id: object, *, is_reading: bool) -> None:
         """Record that a request's response stream was dropped or resumed, possibly after the response was sent."""
 
-    def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
+    def add_notices(self, session: "Session", request_id: object, line: bytes) -> bytes:
         """Append notices to a tool response about earlier calls whose outcomes the model has not seen."""
         return line
 
-    async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
+    async def find_untracked_task(self, session: "Session", task_id: str) -> "FencedTask | None":
         """Look up a task missing from `Session.tasks`, e.g. after a daemon restart. Return None if it is not fenced.
 
         Raises EpochfenceError, TimeoutError or ServerGoneError if that cannot be determined.
@@ -132,26 +132,26 @@ class FencedTask(Protocol):
     """An MCP task that belongs to a fenced call."""
 
     @property
-    def give_up(self) -> Callable[[], None]:
+    def abort(self) -> Callable[[], None]:
         """The callback that handles the client's `tasks/cancel`."""
 
-    async def for_client(self) -> Message:
+    async def fetch_client_state(self) -> RpcMessage:
         """Return the result for the client's `tasks/get`."""
 
 
-class FollowedTask(FencedTask, Protocol):
+class TrackedTask(FencedTask, Protocol):
     """A fenced task that this daemon polls. `finished` is set when polling stops."""
 
-    ended: asyncio.Event
+    finished: asyncio.Event
 
-    def hides(self, notification: Message) -> bool:
+    def intercept_notification(self, notification: RpcMessage) -> bool:
         """Handle a server notification about the task. Return True to withhold it from the client."""
 
 
 PassThrough = SessionFence
 
 
-class _ServerQuestions:
+class _ServerInitiatedRequests:
     """The ids of pending server-to-client requests, such as prompts for user input.
 
     Entries expire, because some servers abandon a request silently and some clients never respond.
@@ -167,10 +167,12 @@ class _ServerQuestions:
     def add(self, request_id: object) -> None:
         self.remove(request_id)
         if not self._is_closed:
-            self._timers[id_text(request_id)] = asyncio.get_running_loop().call_later(PERSON_S, self.remove, request_id)
+            self._timers[normalize_id(request_id)] = asyncio.get_running_loop().call_later(
+                USER_INPUT_TIMEOUT_S, self.remove, request_id
+            )
 
     def remove(self, request_id: object) -> None:
-        timer = self._timers.pop(id_text(request_id), None)
+        timer = self._timers.pop(normalize_id(request_id), None)
         if timer is not None:
             timer.cancel()
 
@@ -181,9 +183,9 @@ class _ServerQuestions:
             self.remove(request_id)
 
 
-def with_state(notification: Message, state: Message) -> Message:
+def with_task_state(notification: RpcMessage, state: RpcMessage) -> RpcMessage:
     """Copy a task notification, replacing its task state but keeping its `_meta`."""
-    meta = object_in(object_in(notification, "params"), "_meta")
+    meta = get_object(get_object(notification, "params"), "_meta")
     params = {name: value for name, value in state.items() if name != "resultType"}
     if meta:
         params["_meta"] = meta
@@ -197,45 +199,45 @@ class Session:
     """
 
     def __init__(
-        self, server: RealServer, fence: SessionFence, to_client: Callable[[bytes], Awaitable[None]] | None
+        self, server: UpstreamServer, fence: SessionFence, write_to_client: Callable[[bytes], Awaitable[None]] | None
     ) -> None:
         self._server = server
         self._fence = fence
-        self._to_client = to_client
-        self._sent: OpenRequests[SentRequest] = OpenRequests()
+        self._write_to_client = write_to_client
+        self._sent_requests: OpenRequests[SentRequest] = OpenRequests()
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
-        self._answering: dict[object, asyncio.Task[None]] = {}
+        self._handlers: dict[object, asyncio.Task[None]] = {}
         """The asyncio task handling each client request that was diverted to the fence, by request id."""
-        self._questions = _ServerQuestions()
-        self._own_requests = 0
+        self._server_requests = _ServerInitiatedRequests()
+        self._proxy_request_count = 0
         self._background = RunningTasks()
         self.last_call_s = 0.0
         """Event loop time of the client's most recent fenced call."""
         self._last_call_end_s = 0.0
-        self.began_s = asyncio.get_running_loop().time()
-        self.first_request: object = None
+        self.started_at_s = asyncio.get_running_loop().time()
+        self.handshake_request_id: object = None
         """The id of the client's `initialize` or `server/discover`. Cleared by any output from the server."""
-        self.presence = Presence()
+        self.presence = ClientPresence()
         self.is_alive = True
         """False once the server has exited."""
         self.is_over_http = False
         self.account = Account()
-        self.initialize: Message | None = None
+        self.initialize_params: RpcMessage | None = None
         self.sender_meta: dict[str, Any] = {}
         """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
         self.tools: dict[str, ListedTool] = {}
         """The tools seen in `tools/list` responses, by name."""
-        self.tasks: dict[str, FollowedTask] = {}
+        self.tasks: dict[str, TrackedTask] = {}
         """MCP tasks of fenced calls, by id. Shared among an account's sessions, because a task can outlive one."""
-        self.own_tasks: set[FollowedTask] = set()
+        self.active_tasks: set[TrackedTask] = set()
         """The MCP tasks still running on this session's server."""
-        self._free_tasks: deque[str] = deque(maxlen=_FREE_TASKS)
+        self._passthrough_task_ids: deque[str] = deque(maxlen=_MAX_PASSTHROUGH_TASKS)
         """Recent tasks whose requests bypass the fence. Needed because a new server may reuse a fenced task's id."""
-        self.on_progress: dict[object, Callable[[Message], None]] = {}
+        self.on_progress: dict[object, Callable[[RpcMessage], None]] = {}
         """Progress callbacks of fenced calls, by progress token."""
         self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
         """Called with `tools` when the client receives the last page of `tools/list`."""
-        self.on_unfenced_answer: Callable[[str, float, ServerAnswer], None] = lambda *_: None
+        self.on_unfenced_response: Callable[[str, float, ServerResponse], None] = lambda *_: None
         """Called with the tool name, duration in seconds and response of each pass-through call."""
         self.warn: Callable[[str], None] = lambda _: None
         """Shows the user a warning, e.g. that a call may take effect twice."""
@@ -243,77 +245,81 @@ class Session:
     @property
     def has_client(self) -> bool:
         """Whether a client is attached and the server is still running."""
-        return self.is_alive and self._to_client is not None
+        return self.is_alive and self._write_to_client is not None
 
     @property
     def is_disconnected(self) -> bool:
         """Whether the client has disconnected or appears to have. It may return in a new session."""
-        return not self.has_client or self.presence.is_away
+        return not self.has_client or self.presence.is_disconnected
 
     @property
     def running_tools(self) -> list[str]:
         """The tool names of fenced calls still awaiting the server's response."""
-        return sorted({sent.tool for sent in self._sent if sent.answer is not None and sent.tool})
+        return sorted({sent.tool for sent in self._sent_requests if sent.response_future is not None and sent.tool})
 
     @property
     def idle_s(self) -> float:
         """Seconds since the client's last tool call completed, or 0 while one is open."""
-        if self._open_calls():
+        if self._get_open_call_ids():
             return 0
         return asyncio.get_running_loop().time() - self._last_call_end_s
 
-    def _open_calls(self) -> list[object]:
+    def _get_open_call_ids(self) -> list[object]:
         """Return the ids of all calls the client is waiting for, fenced or not."""
-        passed = [sent.number for sent in self._sent if sent.answer is None and sent.method == "tools/call"]
-        return [*self._answering, *passed]
+        unfenced_ids = [
+            sent.request_id
+            for sent in self._sent_requests
+            if sent.response_future is None and sent.method == "tools/call"
+        ]
+        return [*self._handlers, *unfenced_ids]
 
-    def _note_call_end(self) -> None:
+    def _record_call_end(self) -> None:
         self._last_call_end_s = asyncio.get_running_loop().time()
 
     @property
-    def has_many_clients(self) -> bool:
+    def is_shared(self) -> bool:
         """Whether several clients may share this session, as sessionless HTTP clients do."""
         return self.is_over_http and bool(self.sender_meta)
 
     @property
-    def asks_client(self) -> bool:
+    def is_waiting_for_client(self) -> bool:
         """Whether the server is waiting for input from the client, its model or its user."""
-        return bool(self._questions)
+        return bool(self._server_requests)
 
     # ---- from the client ------------------------------------------------------------------------------------------
 
-    async def from_client(self, line: bytes) -> None:
+    async def handle_client_line(self, line: bytes) -> None:
         """Route a line from the client to the server or the fence."""
         try:
             parsed = parse_line(line)
         except RecursionError:
             # The line could hide a fenced call, so it must not reach the server.
-            await self.say(to_line(protocol_error(None, PARSE_ERROR, "the message is nested too deep")))
+            await self.send_to_client(to_line(build_rpc_error(None, PARSE_ERROR, "the message is nested too deep")))
             return
         except ValueError:
             # Let the server report the syntax error.
             parsed = None
         if isinstance(parsed, list):
-            await self._from_batch(parsed, line)
-        elif isinstance(parsed, dict) and parsed.get("method") in (STREAM_NOTICE, PRESENCE_NOTICE):
-            self._take_notice(parsed)
+            await self._handle_batch(parsed, line)
+        elif isinstance(parsed, dict) and parsed.get("method") in (STREAM_METHOD, PRESENCE_METHOD):
+            self._handle_presence_update(parsed)
         elif isinstance(parsed, dict) and self._is_for_fence(parsed):
-            await self._give_to_fence(parsed, line)
+            await self._dispatch_to_fence(parsed, line)
         else:
-            await self.pass_on(parsed, line)
+            await self.forward_to_server(parsed, line)
 
-    def _take_notice(self, notice: Message) -> None:
+    def _handle_presence_update(self, notification: RpcMessage) -> None:
         """Apply an internal notification from the HTTP listener about the client's connections."""
-        params = object_in(notice, "params")
-        if notice["method"] == PRESENCE_NOTICE:
-            self.presence.is_away = params.get("is_away") is True
+        params = get_object(notification, "params")
+        if notification["method"] == PRESENCE_METHOD:
+            self.presence.is_disconnected = params.get("is_away") is True
             return
         request_id = params.get("requestId")
-        reads = params.get("is_open") is True
-        self.presence.note_reading(request_id, reads=reads)
-        self._fence.note_reading(self, request_id, reads=reads)
+        is_reading = params.get("is_open") is True
+        self.presence.set_reading(request_id, is_reading=is_reading)
+        self._fence.set_reading(self, request_id, is_reading=is_reading)
 
-    async def _from_batch(self, batch: list[Any], line: bytes) -> None:
+    async def _handle_batch(self, batch: list[Any], line: bytes) -> None:
         """Split a batch (protocol 2025-03-26), so that its fenced calls go to the fence."""
         for_fence = []
         for_server = []
@@ -321,26 +327,26 @@ class Session:
             if isinstance(message, dict) and self._is_for_fence(message):
                 for_fence.append(message)
             else:
-                self._note_passing(message)
+                self._track_forwarded_message(message)
                 for_server.append(message)
         if not for_fence:
             await self._server.send(line)
         elif for_server:
             await self._server.send(to_line(for_server))
         for message in for_fence:
-            await self._give_to_fence(message, to_line(message))
+            await self._dispatch_to_fence(message, to_line(message))
 
-    async def refuse(self, line: LongLine) -> None:
-        back, onward = line.errors("client")
-        if back is not None:
-            await self.say(back)
-        if onward is not None:
-            await self.from_client(onward)
+    async def handle_oversized_line(self, line: OversizedLine) -> None:
+        error_for_client, error_for_server = line.build_errors("client")
+        if error_for_client is not None:
+            await self.send_to_client(error_for_client)
+        if error_for_server is not None:
+            await self.handle_client_line(error_for_server)
 
-    def _is_for_fence(self, message: Message) -> bool:
+    def _is_for_fence(self, message: RpcMessage) -> bool:
         """Return whether a client message is a fenced call, refers to one, or reuses the id of one."""
         method = message.get("method")
-        params = object_in(message, "params")
+        params = get_object(message, "params")
         if method == "notifications/cancelled":
             return self._is_fenced_id(params.get("requestId"))
         # Skip notifications and responses. A response's id was chosen by the server and may equal a fenced call's.
@@ -349,157 +355,164 @@ class Session:
         name = params.get("name")
         if method == "tools/call" and isinstance(name, str) and self._fence.is_fenced(self, name):
             return True
-        if method in _ABOUT_A_TASK and self._may_be_fenced(params):
+        if method in _TASK_METHODS and self._may_be_fenced_task(params):
             return True
         return self._is_fenced_id(message["id"])
 
     def _is_fenced_id(self, request_id: object) -> bool:
         """Return whether a response with this id is pending from the fence, or from the server to the fence."""
-        sent = self._sent.get(request_id)
+        sent = self._sent_requests.get(request_id)
         if sent is None:
-            return is_id(request_id) and request_id in self._answering
-        return sent.answer is not None and not sent.may_stay_unanswered
+            return is_valid_id(request_id) and request_id in self._handlers
+        return sent.response_future is not None and not sent.is_cancelled
 
-    def _may_be_fenced(self, about_a_task: Message) -> bool:
+    def _may_be_fenced_task(self, params: RpcMessage) -> bool:
         """Return whether `params["taskId"]` may belong to a fenced call. Only MCP 2026-07-28 tasks can."""
-        task_id = about_a_task.get("taskId")
-        if task_id is None or str(task_id) in self._free_tasks:
+        task_id = params.get("taskId")
+        if task_id is None or str(task_id) in self._passthrough_task_ids:
             return False
-        names_its_version = VERSION_KEY in object_in(about_a_task, "_meta")
-        return self.initialize is None or bool(self.sender_meta) or names_its_version or str(task_id) in self.tasks
+        is_sessionless_request = VERSION_KEY in get_object(params, "_meta")
+        return (
+            self.initialize_params is None
+            or bool(self.sender_meta)
+            or is_sessionless_request
+            or str(task_id) in self.tasks
+        )
 
-    async def pass_on(self, message: object, line: bytes) -> None:
+    async def forward_to_server(self, message: object, line: bytes) -> None:
         """Forward a client message unchanged. The response passes through to the client."""
-        self._note_passing(message)
+        self._track_forwarded_message(message)
         await self._server.send(line)
 
-    def _note_passing(self, message: object) -> None:
+    def _track_forwarded_message(self, message: object) -> None:
         """Update the session's state for a client message that is about to be forwarded."""
         if not isinstance(message, dict):
             return
-        self._note_protocol(message)
+        self._track_protocol_version(message)
         method = message.get("method")
-        params = object_in(message, "params")
+        params = get_object(message, "params")
         if method is None:
-            self._questions.remove(message.get("id"))
+            self._server_requests.remove(message.get("id"))
         elif method == "notifications/cancelled":
-            self._note_cancellation(params.get("requestId"), message)
-        elif is_id(message.get("id")):
-            self._forget(message["id"])
+            self._track_cancellation(params.get("requestId"), message)
+        elif is_valid_id(message.get("id")):
+            self._drop_request(message["id"])
             if method in ("initialize", "server/discover"):
-                self.first_request = message["id"]
-            if method in _ABOUT_TOOLS:
+                self.handshake_request_id = message["id"]
+            if method in _TOOL_METHODS:
                 now_s = asyncio.get_running_loop().time()
-                self._enter(
-                    SentRequest(number=message["id"], method=method, tool=str(params.get("name")), sent_s=now_s)
+                self._register_request(
+                    SentRequest(request_id=message["id"], method=method, tool=str(params.get("name")), sent_at_s=now_s)
                 )
 
-    def _note_cancellation(self, request_id: object, cancellation: Message) -> None:
+    def _track_cancellation(self, request_id: object, cancellation: RpcMessage) -> None:
         """Stop tracking a pass-through request that the client cancelled.
 
         If the response was already sent, the two crossed in flight. Notify the fence, because the model never saw any
         notices attached to that response.
         """
-        sent = self._sent.get(request_id)
-        if sent is None and is_id(request_id):
+        sent = self._sent_requests.get(request_id)
+        if sent is None and is_valid_id(request_id):
             self._fence.cancel(self, request_id, cancellation)
-        elif sent is not None and sent.answer is None:
-            self._sent.pop(request_id)
-            self._note_call_end()
+        elif sent is not None and sent.response_future is None:
+            self._sent_requests.pop(request_id)
+            self._record_call_end()
 
-    def _note_protocol(self, message: Message) -> None:
+    def _track_protocol_version(self, message: RpcMessage) -> None:
         """Record the client's protocol version, so that the proxy's own requests can use the same one."""
-        params = object_in(message, "params")
-        meta = object_in(params, "_meta")
+        params = get_object(message, "params")
+        meta = get_object(params, "_meta")
         if VERSION_KEY in meta:
-            self.sender_meta = sender_in(meta)
+            self.sender_meta = extract_sender_meta(meta)
         elif message.get("method") == "initialize":  # many clients try 2026-07-28 first, and fall back to this
-            self.initialize = params
+            self.initialize_params = params
             self.sender_meta = {}
 
-    async def _give_to_fence(self, message: Message, line: bytes) -> None:
+    async def _dispatch_to_fence(self, message: RpcMessage, line: bytes) -> None:
         """Hand a tool call, task request or cancellation to the fence.
 
         The fence decides whether to forward a cancellation, because an undo needs the server's late result.
         """
-        self._note_protocol(message)
+        self._track_protocol_version(message)
         if message["method"] == "notifications/cancelled":
             self._fence.cancel(self, message["params"]["requestId"], message)
             return
         request_id = message["id"]
-        if not is_id(request_id) or request_id in self._answering:
+        if not is_valid_id(request_id) or request_id in self._handlers:
             # Respond with a null id. Otherwise the client would think that the running call with this id failed.
-            await self._refuse_id(None)
+            await self._reject_request_id(None)
         elif self._is_fenced_id(request_id):
             # The server's response would be mistaken for the late result of the fenced call with the same id.
-            await self._refuse_id(request_id)
-        elif message["method"] in _ABOUT_A_TASK:
-            self._answering[request_id] = asyncio.create_task(self._answer_for_task(message, line))
+            await self._reject_request_id(request_id)
+        elif message["method"] in _TASK_METHODS:
+            self._handlers[request_id] = asyncio.create_task(self._handle_task_request(message, line))
         else:
             self.last_call_s = asyncio.get_running_loop().time()
-            self._answering[request_id] = asyncio.create_task(self._answer_call(message, line))
+            self._handlers[request_id] = asyncio.create_task(self._handle_fenced_call(message, line))
             # Let the fence register the call before the next line, which may cancel it.
             await asyncio.sleep(0)
 
-    async def _refuse_id(self, request_id: object) -> None:
+    async def _reject_request_id(self, request_id: object) -> None:
         """Send the client an error for an invalid or duplicate request id."""
-        why = "a request needs an id that no other request has"
-        await self.say(to_line(protocol_error(request_id, INVALID_REQUEST, why)))
+        reason = "a request needs an id that no other request has"
+        await self.send_to_client(to_line(build_rpc_error(request_id, INVALID_REQUEST, reason)))
 
-    async def _answer_for_task(self, request: Message, line: bytes) -> None:
+    async def _handle_task_request(self, request: RpcMessage, line: bytes) -> None:
         """Respond to `tasks/get` or `tasks/cancel`, or forward the request if the task is not fenced."""
         request_id = request["id"]
-        task_id = str(object_in(request, "params").get("taskId"))
+        task_id = str(get_object(request, "params").get("taskId"))
         try:
-            task = self.tasks.get(task_id) or await self._fence.earlier_task(self, task_id)
+            task = self.tasks.get(task_id) or await self._fence.find_untracked_task(self, task_id)
             if task is None:
                 await self._server.send(line)
                 return
             if request["method"] == "tasks/cancel":
-                task.give_up()
+                task.abort()
                 result = {"resultType": "complete"}
             else:
-                result = await task.for_client()
-            await self.say(to_line({"jsonrpc": "2.0", "id": request_id, "result": result}))
+                result = await task.fetch_client_state()
+            await self.send_to_client(to_line({"jsonrpc": "2.0", "id": request_id, "result": result}))
         except (EpochfenceError, TimeoutError, ServerGoneError):
-            await self.say(to_line(protocol_error(request_id, TRANSPORT_ERROR, "the fence does not answer: ask again")))
+            await self.send_to_client(
+                to_line(build_rpc_error(request_id, TRANSPORT_ERROR, "the fence does not answer: ask again"))
+            )
         finally:
-            del self._answering[request_id]
+            del self._handlers[request_id]
 
-    async def _answer_call(self, request: Message, line: bytes) -> None:
+    async def _handle_fenced_call(self, request: RpcMessage, line: bytes) -> None:
         """Run a call through the fence and respond to the client. The tool may still be running afterwards."""
         request_id = request["id"]
         try:
-            answer = await self._fence.call(self, request, line)
-            sent = self._sent.get(request_id)
-            if sent is not None and sent.answer is not None:
-                sent.hides_progress = True
-            if answer is not None:
-                await self.say(self._fence.add_notes(self, request_id, answer))
+            response = await self._fence.call(self, request, line)
+            sent = self._sent_requests.get(request_id)
+            if sent is not None and sent.response_future is not None:
+                sent.suppress_progress = True
+            if response is not None:
+                await self.send_to_client(self._fence.add_notices(self, request_id, response))
         finally:
-            del self._answering[request_id]
-            self._note_call_end()
+            del self._handlers[request_id]
+            self._record_call_end()
 
     @property
-    def running(self) -> list["asyncio.Task[None]"]:
-        return list(self._answering.values())
+    def running_handlers(self) -> list["asyncio.Task[None]"]:
+        return list(self._handlers.values())
 
     def cancel_all(self) -> None:
         """Cancel all open calls and active tasks, because the client has left."""
-        for request_id in self._open_calls():
+        for request_id in self._get_open_call_ids():
             self._fence.cancel(self, request_id, None)
-        for task in self.own_tasks:
-            task.give_up()
+        for task in self.active_tasks:
+            task.abort()
 
-    async def say(self, line: bytes) -> None:
-        if self._to_client is not None:
-            await self._to_client(line)
+    async def send_to_client(self, line: bytes) -> None:
+        if self._write_to_client is not None:
+            await self._write_to_client(line)
 
-    def say_soon(self, line: bytes) -> None:
-        self._background.spawn(self.say(line))
+    def send_to_client_nowait(self, line: bytes) -> None:
+        self._background.spawn(self.send_to_client(line))
 
-    def forget_client(self) -> None:
-        self._to_client = None
+    def detach_client(self) -> None:
+        self._write_to_client = None
 
     # ---- from the server ------------------------------------------------------------------------------------------
 
@@ -507,137 +520,149 @@ class Session:
         """Route the server's output to the client or to waiting `request` callers, until the server exits."""
         try:
             async for line in self._server.lines():
-                self.first_request = None
-                for_client = self._take_from_server(line)
-                if for_client is not None:
-                    await self.say(for_client)
+                self.handshake_request_id = None
+                client_line = self._handle_server_line(line)
+                if client_line is not None:
+                    await self.send_to_client(client_line)
         finally:
             self.is_alive = False
-            for sent in list(self._sent):
-                self._forget(sent.number)
-            self._questions.close()
+            for sent in list(self._sent_requests):
+                self._drop_request(sent.request_id)
+            self._server_requests.close()
 
-    def _take_from_server(self, line: bytes) -> bytes | None:
+    def _handle_server_line(self, line: bytes) -> bytes | None:
         """Process a line from the server. Return the line to send to the client, if any."""
         # Fast path: with nothing to track, forward the line without parsing it.
-        may_matter = self._sent or self._questions or self._to_client is None or b'"taskId"' in line
-        message = message_in(line) if may_matter else None
+        needs_parsing = (
+            self._sent_requests or self._server_requests or self._write_to_client is None or b'"taskId"' in line
+        )
+        message = parse_message(line) if needs_parsing else None
         if message is None:
             return line
         if message.get("method") is None:
-            return self._take_answer(ServerAnswer(message, line))
+            return self._handle_response(ServerResponse(message, line))
         if message.get("id") is not None:
-            self._take_question(message)
+            self._handle_server_request(message)
             return line
-        return self._take_notification(message, line)
+        return self._handle_notification(message, line)
 
-    def _take_answer(self, answer: ServerAnswer) -> bytes | None:
+    def _handle_response(self, response: ServerResponse) -> bytes | None:
         """Complete the matching request. Return the line for the client, or None if the response is for the proxy."""
-        sent = self._sent.pop(answer.message.get("id"))
-        if answer.result.get("resultType") == "task":
-            self.note_task(str(answer.result.get("taskId")), is_free=sent is None or sent.answer is None)
+        sent = self._sent_requests.pop(response.message.get("id"))
+        if response.result.get("resultType") == "task":
+            self.set_task_routing(
+                str(response.result.get("taskId")), is_passthrough=sent is None or sent.response_future is None
+            )
         if sent is None:
-            return answer.line
-        if sent.method == "tools/list" and isinstance(listed := answer.result.get("tools"), list):
-            self.tools |= {str(tool.get("name")): tool_of(tool) for tool in listed if isinstance(tool, dict)}
-            if sent.answer is None and not answer.result.get("nextCursor"):
+            return response.line
+        if sent.method == "tools/list" and isinstance(definitions := response.result.get("tools"), list):
+            self.tools |= {str(tool.get("name")): parse_tool(tool) for tool in definitions if isinstance(tool, dict)}
+            if sent.response_future is None and not response.result.get("nextCursor"):
                 self.on_tools(self.tools)
-        if sent.answer is not None:
-            if not sent.answer.done():
-                sent.answer.set_result(answer)
+        if sent.response_future is not None:
+            if not sent.response_future.done():
+                sent.response_future.set_result(response)
             return None
         if sent.method != "tools/call":
-            return answer.line
-        self._note_call_end()
-        self.on_unfenced_answer(sent.tool, asyncio.get_running_loop().time() - sent.sent_s, answer)
-        return self._fence.add_notes(self, sent.number, answer.line)
+            return response.line
+        self._record_call_end()
+        self.on_unfenced_response(sent.tool, asyncio.get_running_loop().time() - sent.sent_at_s, response)
+        return self._fence.add_notices(self, sent.request_id, response.line)
 
-    def _take_question(self, question: Message) -> None:
+    def _handle_server_request(self, request: RpcMessage) -> None:
         """Track a server-to-client request, or respond on the client's behalf if none is attached."""
-        request_id = question["id"]
-        if self._to_client is not None:
-            self._questions.add(request_id)
-        elif question["method"] == "ping":
+        request_id = request["id"]
+        if self._write_to_client is not None:
+            self._server_requests.add(request_id)
+        elif request["method"] == "ping":
             self._background.spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": request_id, "result": {}})))
         else:
             self._background.spawn(
-                self._server.send(to_line(protocol_error(request_id, METHOD_NOT_FOUND, "the client has gone")))
+                self._server.send(to_line(build_rpc_error(request_id, METHOD_NOT_FOUND, "the client has gone")))
             )
 
-    def _take_notification(self, notification: Message, line: bytes) -> bytes | None:
+    def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
         """Process a server notification. Return its line, or None to withhold it from the client."""
         method = notification["method"]
-        params = object_in(notification, "params")
+        params = get_object(notification, "params")
         if method == "notifications/cancelled":
-            self._questions.remove(params.get("requestId"))
-        elif method == "notifications/progress" and is_id(token := params.get("progressToken")):
+            self._server_requests.remove(params.get("requestId"))
+        elif method == "notifications/progress" and is_valid_id(token := params.get("progressToken")):
             if token in self.on_progress:
                 self.on_progress[token](notification)
-            sent = self._sent.about(notification)
-            if str(token).startswith(OWN_ID) or (sent is not None and sent.hides_progress):
+            sent = self._sent_requests.find_related(notification)
+            if str(token).startswith(PROXY_ID_PREFIX) or (sent is not None and sent.suppress_progress):
                 return None
-        elif method == "notifications/tasks" and self._may_be_fenced(params):
+        elif method == "notifications/tasks" and self._may_be_fenced_task(params):
             task = self.tasks.get(str(params["taskId"]))
-            if task is not None and task.hides(notification):
+            if task is not None and task.intercept_notification(notification):
                 return None
             if task is None and params.get("status") == "completed":
-                self._background.spawn(self._announce_earlier_task(notification))
+                self._background.spawn(self._forward_untracked_task_completion(notification))
                 return None
         return line
 
-    def note_task(self, task_id: str, *, is_free: bool) -> None:
+    def set_task_routing(self, task_id: str, *, is_passthrough: bool) -> None:
         """Set whether the client's requests about a task pass through to the server or go to the fence."""
-        if is_free:
-            self._free_tasks.append(task_id)
-        elif task_id in self._free_tasks:
-            self._free_tasks.remove(task_id)
+        if is_passthrough:
+            self._passthrough_task_ids.append(task_id)
+        elif task_id in self._passthrough_task_ids:
+            self._passthrough_task_ids.remove(task_id)
 
-    async def _announce_earlier_task(self, notification: Message) -> None:
+    async def _forward_untracked_task_completion(self, notification: RpcMessage) -> None:
         """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call.
 
         If the lookup fails, drop the notification. The client can still poll.
         """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):
-            task = await self._fence.earlier_task(self, str(notification["params"]["taskId"]))
+            task = await self._fence.find_untracked_task(self, str(notification["params"]["taskId"]))
             if task is not None:
-                notification = with_state(notification, await task.for_client())
-            await self.say(to_line(notification))
+                notification = with_task_state(notification, await task.fetch_client_state())
+            await self.send_to_client(to_line(notification))
 
     # ---- request tracking --------------------------------------------------------------------------------------------
 
-    def _enter(self, request: SentRequest) -> None:
-        self._forget(request.number)
-        self._sent.add(request)
-        if len(self._sent) > _OPEN_REQUESTS:
-            unawaited = (sent.number for sent in self._sent if sent.answer is None or sent.may_stay_unanswered)
-            self._forget(next(unawaited, None))
+    def _register_request(self, request: SentRequest) -> None:
+        self._drop_request(request.request_id)
+        self._sent_requests.add(request)
+        if len(self._sent_requests) > _MAX_OPEN_REQUESTS:
+            evictable_ids = (
+                sent.request_id for sent in self._sent_requests if sent.response_future is None or sent.is_cancelled
+            )
+            self._drop_request(next(evictable_ids, None))
 
-    def _forget(self, request_id: object) -> None:
+    def _drop_request(self, request_id: object) -> None:
         """Stop tracking a request. A caller waiting in `request` gets ServerGoneError."""
-        sent = self._sent.pop(request_id)
-        if sent is not None and sent.answer is not None and not sent.answer.done():
-            sent.answer.set_exception(ServerGoneError())
+        sent = self._sent_requests.pop(request_id)
+        if sent is not None and sent.response_future is not None and not sent.response_future.done():
+            sent.response_future.set_exception(ServerGoneError())
 
     # ---- requests sent by the proxy ----------------------------------------------------------------------------------
 
-    async def request(self, message: Message, line: bytes | None = None) -> ServerAnswer:
+    async def request(self, message: RpcMessage, line: bytes | None = None) -> ServerResponse:
         """Send a request to the server and return its response. Raises ServerGoneError if the server exits first."""
         if not self.is_alive:
             raise ServerGoneError
-        answer: asyncio.Future[ServerAnswer] = asyncio.get_running_loop().create_future()
-        token = progress_token_of(message)
-        tool = object_in(message, "params").get("name", "")
-        self._enter(
-            SentRequest(number=message["id"], method=message["method"], tool=tool, progress_token=token, answer=answer)
+        future: asyncio.Future[ServerResponse] = asyncio.get_running_loop().create_future()
+        token = get_progress_token(message)
+        tool = get_object(message, "params").get("name", "")
+        self._register_request(
+            SentRequest(
+                request_id=message["id"],
+                method=message["method"],
+                tool=tool,
+                progress_token=token,
+                response_future=future,
+            )
         )
         await self._server.send(line or to_line(message))
-        return await answer
+        return await future
 
-    def send_cancellation(self, cancellation: Message) -> None:
+    def send_cancellation(self, cancellation: RpcMessage) -> None:
         """Forward the cancellation of a call sent with `request`. Most servers then never respond to the call."""
-        sent = self._sent.get(cancellation["params"]["requestId"])
+        sent = self._sent_requests.get(cancellation["params"]["requestId"])
         if sent is not None:
-            sent.may_stay_unanswered = True
+            sent.is_cancelled = True
             self._background.spawn(self._server.send(to_line(cancellation)))
 
     async def list_tools(self) -> None:
@@ -648,94 +673,96 @@ class Session:
         """
         params: dict[str, Any] = {}
         for _ in range(MAX_TOOL_PAGES):
-            answer = await self.ask("tools/list", params)
-            if "error" in answer.message:
-                why = object_in(answer.message, "error").get("message")
-                raise EpochfenceError(f"the server does not list its tools: {why}")
-            if not answer.result.get("nextCursor"):
+            response = await self.send_proxy_request("tools/list", params)
+            if "error" in response.message:
+                reason = get_object(response.message, "error").get("message")
+                raise EpochfenceError(f"the server does not list its tools: {reason}")
+            if not response.result.get("nextCursor"):
                 return
-            params = {"cursor": answer.result["nextCursor"]}
+            params = {"cursor": response.result["nextCursor"]}
         raise EpochfenceError(
             f"the server's list of tools has not ended after {MAX_TOOL_PAGES} pages, so some tools are not known. "
             "Let the server offer fewer tools, or write the config by hand"
         )
 
-    async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerAnswer:
+    async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerResponse:
         """Call a tool on the proxy's own behalf, to read data or undo a call."""
-        return await self.ask("tools/call", {"name": name, "arguments": arguments})
+        return await self.send_proxy_request("tools/call", {"name": name, "arguments": arguments})
 
-    async def ask(self, method: str, params: dict[str, Any]) -> ServerAnswer:
+    async def send_proxy_request(self, method: str, params: dict[str, Any]) -> ServerResponse:
         """Send a request that originates in the proxy. Raises SignInNeededError or ServerGoneError."""
-        self._own_requests += 1
+        self._proxy_request_count += 1
         if self.sender_meta:
             params = params | {"_meta": self.sender_meta}
-        request_id = f"{OWN_ID}{self._own_requests}"
-        answer = await self.request({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
-        if fault_of(answer.message) is TransportFault.SIGN_IN:
-            raise SignInNeededError(answer.message["error"].get("message"))
-        return answer
+        request_id = f"{PROXY_ID_PREFIX}{self._proxy_request_count}"
+        response = await self.request({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
+        if get_transport_fault(response.message) is TransportFault.SIGN_IN:
+            raise SignInNeededError(response.message["error"].get("message"))
+        return response
 
-    async def greet(self, like: "Session | None") -> None:
+    async def perform_handshake(self, previous_session: "Session | None") -> None:
         """Initialize a clientless session, using the protocol version of `previous_session` if given.
 
         Raises SignInNeededError, ServerGoneError, or EpochfenceError if the server rejects the handshake.
         """
-        if like is not None and like.sender_meta:
-            self.sender_meta = like.sender_meta
+        if previous_session is not None and previous_session.sender_meta:
+            self.sender_meta = previous_session.sender_meta
             return
         version = "2025-06-18"
-        if like is not None and like.initialize:
-            version = like.initialize.get("protocolVersion", version)
-        params = {"protocolVersion": version, "capabilities": {}, "clientInfo": OURSELVES}
-        answer = await self.ask("initialize", params)
-        if "error" not in answer.message:
+        if previous_session is not None and previous_session.initialize_params:
+            version = previous_session.initialize_params.get("protocolVersion", version)
+        params = {"protocolVersion": version, "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO}
+        response = await self.send_proxy_request("initialize", params)
+        if "error" not in response.message:
             await self._server.send(to_line({"jsonrpc": "2.0", "method": "notifications/initialized"}))
-        elif not await self._switch_to_no_session():
-            raise EpochfenceError(f"the server refuses a session: {object_in(answer.message, 'error').get('message')}")
+        elif not await self._try_sessionless_protocol():
+            raise EpochfenceError(
+                f"the server refuses a session: {get_object(response.message, 'error').get('message')}"
+            )
 
-    async def _switch_to_no_session(self) -> bool:
+    async def _try_sessionless_protocol(self) -> bool:
         """Switch to MCP 2026-07-28 if the server supports it, and return whether it does."""
-        self.sender_meta = dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))
+        self.sender_meta = dict(zip(SENDER_KEYS, ("2026-07-28", {}, PROXY_CLIENT_INFO), strict=True))
         with suppress(TimeoutError, ServerGoneError):
-            async with timeout(_DISCOVER_S):
-                if "error" not in (await self.ask("server/discover", {})).message:
+            async with timeout(_DISCOVER_TIMEOUT_S):
+                if "error" not in (await self.send_proxy_request("server/discover", {})).message:
                     return True
         self.sender_meta = {}
         return False
 
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 
-    async def finish(self, within_s: float) -> None:
+    async def handle_client_eof(self, timeout_s: float) -> None:
         """Finish outstanding work after the client stops sending, then close the server's input.
 
         Many servers exit on EOF even while a tool is running. Undos need the results of abandoned calls, so the
         server's input stays open until they arrive, for up to `timeout_s`.
         """
-        self._questions.close()
-        self.presence.is_away = True
+        self._server_requests.close()
+        self.presence.is_disconnected = True
         # A shell pipeline sends EOF right after its last call and keeps reading. A later EOF means that the client
         # stopped waiting.
-        if asyncio.get_running_loop().time() - self.last_call_s >= ONE_TURN_S:
-            for request_id in self._answering:
-                self.presence.note_reading(request_id, reads=False)
-        while self._answering:
-            await asyncio.wait(self._answering.values())
+        if asyncio.get_running_loop().time() - self.last_call_s >= TURN_WINDOW_S:
+            for request_id in self._handlers:
+                self.presence.set_reading(request_id, is_reading=False)
+        while self._handlers:
+            await asyncio.wait(self._handlers.values())
         self.cancel_all()
         with suppress(TimeoutError):
-            async with timeout(within_s):
-                while self.own_tasks or self._awaited_answers():
-                    for task in list(self.own_tasks):
-                        await task.ended.wait()
-                    if answers := self._awaited_answers():
-                        await asyncio.wait(answers)
+            async with timeout(timeout_s):
+                while self.active_tasks or self._get_pending_responses():
+                    for task in list(self.active_tasks):
+                        await task.finished.wait()
+                    if responses := self._get_pending_responses():
+                        await asyncio.wait(responses)
                     # A response may be a task handle. Let its receiver add it to `active_tasks` before rechecking.
                     await asyncio.sleep(0)
-        self._server.end_input()
+        self._server.close_input()
 
-    def _awaited_answers(self) -> list["asyncio.Future[ServerAnswer]"]:
+    def _get_pending_responses(self) -> list["asyncio.Future[ServerResponse]"]:
         """Return the futures still waiting for a response from the server, excluding cancelled requests."""
-        answers = [sent.answer for sent in self._sent if not sent.may_stay_unanswered]
-        return [answer for answer in answers if answer is not None and not answer.done()]
+        futures = [sent.response_future for sent in self._sent_requests if not sent.is_cancelled]
+        return [future for future in futures if future is not None and not future.done()]
 
     async def close(self) -> None:
         """Stop the upstream server."""

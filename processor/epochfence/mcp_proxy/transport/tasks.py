@@ -15,156 +15,156 @@ from collections.abc import Callable
 from typing import Any
 
 from epochfence.mcp_proxy.transport.messages import (
-    Message,
-    ServerAnswer,
+    RpcMessage,
+    ServerResponse,
     TransportFault,
-    fault_error,
-    fault_of,
-    object_in,
+    build_fault_error,
+    get_object,
+    get_transport_fault,
     to_line,
 )
-from epochfence.mcp_proxy.transport.session import Session, SignInNeededError, with_state
+from epochfence.mcp_proxy.transport.session import Session, SignInNeededError, with_task_state
 from epochfence.system.tasks import wait_for_event
 
-RUNNING = ("working", "input_required")
-_POLL_S = 1.0
-_SHORTEST_POLL_S = 0.05
-_LONGEST_POLL_S = 5.0
-_FRESH_S = 2.0
+RUNNING_STATUSES = ("working", "input_required")
+_DEFAULT_POLL_S = 1.0
+_MIN_POLL_S = 0.05
+_MAX_POLL_S = 5.0
+_REFRESH_TIMEOUT_S = 2.0
 """How long a client's `tasks/get` waits for a fresh state before returning the cached one."""
-_FAILED_POLLS = 60
-_SHORTEST_KEPT_MS = 3600 * 1000
-_LONGEST_KEPT_MS = 30 * 24 * 3600 * 1000
-_OF_AN_END = ("result", "error", "inputRequests", "statusMessage", "_meta")
+_MAX_FAILED_POLLS = 60
+_MIN_RETENTION_MS = 3600 * 1000
+_MAX_RETENTION_MS = 30 * 24 * 3600 * 1000
+_OUTCOME_FIELDS = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
-def is_handle(answer: ServerAnswer) -> bool:
-    return answer.result.get("resultType") == "task"
+def is_task_handle(response: ServerResponse) -> bool:
+    return response.result.get("resultType") == "task"
 
 
-async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> ServerAnswer:
+async def call_tool_and_wait(session: Session, name: str, arguments: dict[str, Any]) -> ServerResponse:
     """Call a tool for the proxy itself, waiting for any task. Raises SignInNeededError or ServerGoneError."""
-    answer = await session.call_tool(name, arguments)
-    return await ServerTask(session, answer).follow() if is_handle(answer) else answer
+    response = await session.call_tool(name, arguments)
+    return await ServerTask(session, response).poll_until_finished() if is_task_handle(response) else response
 
 
 class ServerTask:
     """A task on the upstream server, and the view of it that the client gets."""
 
-    def __init__(self, session: Session, handle: ServerAnswer, give_up: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, session: Session, handle: ServerResponse, abort: Callable[[], None] = lambda: None) -> None:
         self.session = session
-        self.give_up = give_up
+        self.abort = abort
         self.task_id = str(handle.result.get("taskId"))
         self.state = handle.result
         """The latest state reported by the server."""
-        self.ended = asyncio.Event()
+        self.finished = asyncio.Event()
         """Set when polling stops."""
-        self._decided: Message | None = None
-        self._notification: Message | None = None
-        self._is_announced = False
-        self._wanted = asyncio.Event()
-        self._changed = asyncio.Event()
+        self._final_state: RpcMessage | None = None
+        self._withheld_notification: RpcMessage | None = None
+        self._is_client_notified = False
+        self._poll_requested = asyncio.Event()
+        self._state_changed = asyncio.Event()
 
-    async def follow(self, on_progress: Callable[[], None] = lambda: None) -> ServerAnswer:
+    async def poll_until_finished(self, on_progress: Callable[[], None] = lambda: None) -> ServerResponse:
         """Poll until the task finishes, and return its outcome as a tool call response. Raises ServerGoneError."""
         failed_polls = 0
         try:
-            while failed_polls < _FAILED_POLLS:
-                earlier = self.state
-                state = await self._ask()
+            while failed_polls < _MAX_FAILED_POLLS:
+                previous_state = self.state
+                state = await self._fetch_state()
                 failed_polls = failed_polls + 1 if state is None else 0
-                self.state = state or earlier
-                if state is not None and state.get("status") not in RUNNING:
+                self.state = state or previous_state
+                if state is not None and state.get("status") not in RUNNING_STATUSES:
                     break
-                self._changed.set()
-                if any(self.state.get(name) != earlier.get(name) for name in ("status", "statusMessage")):
+                self._state_changed.set()
+                if any(self.state.get(name) != previous_state.get(name) for name in ("status", "statusMessage")):
                     on_progress()
-                await self._pause()
+                await self._wait_for_next_poll()
         finally:
-            self.ended.set()
-        return self._as_answer()
+            self.finished.set()
+        return self._to_response()
 
-    async def _ask(self) -> Message | None:
+    async def _fetch_state(self) -> RpcMessage | None:
         """Fetch the task's state. Return None on a transport or authentication failure."""
         try:
-            answer = await self.session.ask("tasks/get", {"taskId": self.task_id})
+            response = await self.session.send_proxy_request("tasks/get", {"taskId": self.task_id})
         except SignInNeededError:
             return None
-        if fault_of(answer.message) is not None:
+        if get_transport_fault(response.message) is not None:
             return None
-        return answer.result or {**self.state, "status": "unknown"}
+        return response.result or {**self.state, "status": "unknown"}
 
-    async def _pause(self) -> None:
+    async def _wait_for_next_poll(self) -> None:
         """Wait for the server's suggested interval (clamped), or until an immediate poll is requested."""
-        asked_ms = self.state.get("pollIntervalMs")
-        pause_s = asked_ms / 1000 if isinstance(asked_ms, int | float) else _POLL_S
-        await wait_for_event(self._wanted, min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S))
-        self._wanted.clear()
+        interval_ms = self.state.get("pollIntervalMs")
+        interval_s = interval_ms / 1000 if isinstance(interval_ms, int | float) else _DEFAULT_POLL_S
+        await wait_for_event(self._poll_requested, min(max(interval_s, _MIN_POLL_S), _MAX_POLL_S))
+        self._poll_requested.clear()
 
-    def _as_answer(self) -> ServerAnswer:
+    def _to_response(self) -> ServerResponse:
         """Convert the last state to a tool call response. With neither a result nor an error, it counts as lost."""
         status = self.state.get("status")
         if status == "completed" and isinstance(self.state.get("result"), dict):
             message = {"result": self.state["result"]}
-        elif status == "failed" and object_in(self.state, "error"):
+        elif status == "failed" and get_object(self.state, "error"):
             message = {"error": self.state["error"]}
         else:
-            message = fault_error(None, TransportFault.LOST, "its task has ended without a result")
-        return ServerAnswer(message, to_line(message))
+            message = build_fault_error(None, TransportFault.LOST, "its task has ended without a result")
+        return ServerResponse(message, to_line(message))
 
     @property
-    def kept_ms(self) -> int:
+    def retention_ms(self) -> int:
         """How long the proxy serves requests about this task: the server's TTL, clamped."""
         ttl_ms = self.state.get("ttlMs")
-        is_short = isinstance(ttl_ms, int | float) and ttl_ms < _LONGEST_KEPT_MS
-        return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS)) if is_short else _LONGEST_KEPT_MS
+        is_below_max = isinstance(ttl_ms, int | float) and ttl_ms < _MAX_RETENTION_MS
+        return int(max(self.state["ttlMs"], _MIN_RETENTION_MS)) if is_below_max else _MAX_RETENTION_MS
 
     @property
-    def waits_for_input(self) -> bool:
+    def is_waiting_for_input(self) -> bool:
         return self.state.get("status") == "input_required"
 
-    def decide(self, answer: Message, cancelled: str | None) -> None:
+    def set_outcome(self, response: RpcMessage, cancellation_text: str | None) -> None:
         """Set the final state that the client sees. Pass `cancellation_text` if the client cancelled the call."""
-        self._decided = self._without_an_end()
-        if cancelled is not None:
-            self._decided |= {"status": "cancelled", "statusMessage": cancelled}
-        elif "error" in answer:
-            self._decided |= {"status": "failed", "error": answer["error"]}
+        self._final_state = self._copy_state_without_outcome()
+        if cancellation_text is not None:
+            self._final_state |= {"status": "cancelled", "statusMessage": cancellation_text}
+        elif "error" in response:
+            self._final_state |= {"status": "failed", "error": response["error"]}
         else:
-            self._decided |= {"status": "completed", "result": answer["result"]}
-        self._changed.set()
-        self._announce()
+            self._final_state |= {"status": "completed", "result": response["result"]}
+        self._state_changed.set()
+        self._notify_client_if_ready()
 
-    def _without_an_end(self) -> Message:
-        return {name: value for name, value in self.state.items() if name not in _OF_AN_END}
+    def _copy_state_without_outcome(self) -> RpcMessage:
+        return {name: value for name, value in self.state.items() if name not in _OUTCOME_FIELDS}
 
-    async def for_client(self) -> Message:
+    async def fetch_client_state(self) -> RpcMessage:
         """Return the result for the client's `tasks/get`. A finished task shows as "working" until `set_outcome`."""
-        if self._decided is None:
-            self._changed.clear()
-            self._wanted.set()
-            await wait_for_event(self._changed, _FRESH_S)
-        if self._decided:
-            state = self._decided
-        elif self.state.get("status") in RUNNING:
+        if self._final_state is None:
+            self._state_changed.clear()
+            self._poll_requested.set()
+            await wait_for_event(self._state_changed, _REFRESH_TIMEOUT_S)
+        if self._final_state:
+            state = self._final_state
+        elif self.state.get("status") in RUNNING_STATUSES:
             state = self.state
         else:
-            state = self._without_an_end() | {"status": "working"}
+            state = self._copy_state_without_outcome() | {"status": "working"}
         return state | {"resultType": "complete"}
 
-    def hides(self, notification: Message) -> bool:
+    def intercept_notification(self, notification: RpcMessage) -> bool:
         """Trigger a poll, and return True to withhold the notification. Completion is reported after `set_outcome`."""
-        self._wanted.set()
-        params = object_in(notification, "params")
-        if self._decided is None and params.get("status") in RUNNING:
+        self._poll_requested.set()
+        params = get_object(notification, "params")
+        if self._final_state is None and params.get("status") in RUNNING_STATUSES:
             return False
-        if not self._is_announced:
-            self._notification = notification
-            self._announce()
+        if not self._is_client_notified:
+            self._withheld_notification = notification
+            self._notify_client_if_ready()
         return True
 
-    def _announce(self) -> None:
+    def _notify_client_if_ready(self) -> None:
         """Send the final state once, when both the fence's outcome and the server's notification have arrived."""
-        if self._decided is not None and self._notification is not None and not self._is_announced:
-            self._is_announced = True
-            self.session.say_soon(to_line(with_state(self._notification, self._decided)))
+        if self._final_state is not None and self._withheld_notification is not None and not self._is_client_notified:
+            self._is_client_notified = True
+            self.session.send_to_client_nowait(to_line(with_task_state(self._withheld_notification, self._final_state)))

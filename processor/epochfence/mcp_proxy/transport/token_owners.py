@@ -15,24 +15,24 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.state_directory import logins_folder
+from epochfence.mcp_proxy.state_directory import get_logins_directory
 from epochfence.system.files import replace_file
 
-NEW_TOKEN: Final = "epochfence/authorization"
+TOKEN_UPDATE_METHOD: Final = "epochfence/authorization"
 """The internal notification with which the HTTP listener passes a client's refreshed token to `UrlServer`."""
 
 _JWT: Final = re.compile(r"(?i:bearer) +[\w-]+\.([\w-]+)\.[\w-]+", re.ASCII)
-_CHANGING_CLAIMS: Final = frozenset(
+_VOLATILE_CLAIMS: Final = frozenset(
     {"exp", "iat", "nbf", "jti", "auth_time", "nonce", "at_hash", "amr", "acr", "sid", "session_state"}
     | {"scope", "scp", "client_id", "azp", "cid", "appid", "uti", "rh", "aio", "origin_jti", "event_id"}
 )
 """Claims that vary between one user's tokens. All others count as identity: they may name a tenant or workspace."""
-_SCOPES: Final = 100
-_NAME_CHARACTERS: Final = 64
-_DIGEST_CHARACTERS: Final = 24
+_MAX_PENDING_SCOPES: Final = 100
+_MAX_NAME_LENGTH: Final = 64
+_DIGEST_LENGTH: Final = 24
 
 
-def claims_of(authorization: str) -> dict[str, Any]:
+def parse_jwt_claims(authorization: str) -> dict[str, Any]:
     """Return the unverified claims of a bearer JWT that has an issuer and a subject, otherwise an empty dict."""
     if jwt := _JWT.fullmatch(authorization):
         with suppress(ValueError, RecursionError):
@@ -42,76 +42,76 @@ def claims_of(authorization: str) -> dict[str, Any]:
     return {}
 
 
-def user_in(claims: dict[str, Any]) -> str:
+def derive_user_name(claims: dict[str, Any]) -> str:
     name = claims.get("email") or claims.get("preferred_username") or claims["sub"]
-    lasting = {claim: value for claim, value in claims.items() if claim not in _CHANGING_CLAIMS}
+    stable_claims = {claim: value for claim, value in claims.items() if claim not in _VOLATILE_CLAIMS}
     readable = ascii(str(name))[1:-1]  # escaped, and without the quotes
-    return f"{readable[:_NAME_CHARACTERS]} ({digest(json.dumps(lasting, sort_keys=True))})"
+    return f"{readable[:_MAX_NAME_LENGTH]} ({short_digest(json.dumps(stable_claims, sort_keys=True))})"
 
 
-def without_digest(user: str) -> str:
+def strip_digest(user: str) -> str:
     """Return the readable part of a user name, which stays the same even if a claim assumed to be stable changes."""
-    return re.sub(rf" \(?[0-9a-f]{{{_DIGEST_CHARACTERS}}}\)?$", "", user)
+    return re.sub(rf" \(?[0-9a-f]{{{_DIGEST_LENGTH}}}\)?$", "", user)
 
 
-def digest(text: str) -> str:
-    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:_DIGEST_CHARACTERS]
+def short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:_DIGEST_LENGTH]
 
 
-def has_own_authorization(server: ServerConfig) -> bool:
+def has_authorization_header(server: ServerConfig) -> bool:
     """Return whether the config sets an `Authorization` header, in which case no other token is sent."""
     return any(name.lower() == "authorization" for name in server.headers)
 
 
-class Login(NamedTuple):
+class StoredLogin(NamedTuple):
     """An OAuth login on disk. It is keyed by URL and account name, so it can be created before any config exists."""
 
-    folder: Path
+    directory: Path
 
     @property
     def user(self) -> str:
         """The signed-in user, or an empty string."""
         try:
-            return (self.folder / "user").read_text("utf-8")
+            return (self.directory / "user").read_text("utf-8")
         except FileNotFoundError:
             return ""
 
-    def belongs_to(self, user: str) -> None:
-        replace_file(self.folder / "user", user, private=True)
+    def save_user(self, user: str) -> None:
+        replace_file(self.directory / "user", user, private=True)
 
     @property
-    def wanted_scopes(self) -> list[str]:
+    def pending_scopes(self) -> list[str]:
         """Scopes that the server demanded in 403 responses, to be requested at the next sign-in."""
         try:
-            return (self.folder / "scopes").read_text("utf-8").split()
+            return (self.directory / "scopes").read_text("utf-8").split()
         except FileNotFoundError:
             return []
 
-    def add_wanted_scopes(self, scopes: list[str]) -> None:
-        known = self.wanted_scopes
-        wanted = list(dict.fromkeys([*known, *scopes]))[-_SCOPES:]
-        if wanted != known:
-            replace_file(self.folder / "scopes", " ".join(wanted), private=True)
+    def add_pending_scopes(self, scopes: list[str]) -> None:
+        existing = self.pending_scopes
+        merged = list(dict.fromkeys([*existing, *scopes]))[-_MAX_PENDING_SCOPES:]
+        if merged != existing:
+            replace_file(self.directory / "scopes", " ".join(merged), private=True)
 
-    def forget_wanted_scopes(self) -> None:
-        (self.folder / "scopes").unlink(missing_ok=True)
+    def clear_pending_scopes(self) -> None:
+        (self.directory / "scopes").unlink(missing_ok=True)
 
 
-def login_of(server: ServerConfig) -> Login:
+def get_stored_login(server: ServerConfig) -> StoredLogin:
     """Return the login for an HTTP server. Its directory may not exist yet."""
-    return Login(logins_folder() / digest(json.dumps([server.url, server.oauth.account])))
+    return StoredLogin(get_logins_directory() / short_digest(json.dumps([server.url, server.oauth.account])))
 
 
-class _Newest:
+class _LatestToken:
     """A user's most recent token, shared by all their connections."""
 
     authorization: str | None = None
 
 
-_NEWEST: "WeakValueDictionary[tuple[str | None, str], _Newest]" = WeakValueDictionary()
+_LATEST_TOKEN_BY_URL_AND_USER: "WeakValueDictionary[tuple[str | None, str], _LatestToken]" = WeakValueDictionary()
 
 
-class Passed:
+class ForwardedToken:
     """The `Authorization` header of an HTTP client, kept only in memory.
 
     A client's requests always use its own token, because the user's other tokens may grant more permissions. Undos may
@@ -119,12 +119,12 @@ class Passed:
     """
 
     def __init__(self, url: str | None, user: str, authorization: str | None) -> None:
-        self._newest = _NEWEST.setdefault((url, user), _Newest())
-        self.renew(authorization)
+        self._latest = _LATEST_TOKEN_BY_URL_AND_USER.setdefault((url, user), _LatestToken())
+        self.update(authorization)
 
-    def renew(self, authorization: str | None) -> None:
-        self.authorization = self._newest.authorization = authorization
+    def update(self, authorization: str | None) -> None:
+        self.authorization = self._latest.authorization = authorization
 
     @property
-    def newest(self) -> str | None:
-        return self._newest.authorization
+    def latest_for_user(self) -> str | None:
+        return self._latest.authorization

@@ -16,22 +16,22 @@ Schema = Mapping[str, Any]
 
 MAX_TOOL_PAGES: Final = 100
 """Page limit for the proxy's own `tools/list` requests, in case a server returns cursors forever."""
-_READING = (
+_READ_VERBS_TEXT = (
     "check count describe diff download echo explain export fetch find get grep help inspect list lookup open "
     "ping preview print query read resolve search select show status tail tree validate view whoami"
 )
-_READS: Final = frozenset(_READING.split())
-_ONLY_READS: Final = frozenset(["describe", "find", "get", "list", "read", "search", "show", "view"])
+_READ_VERBS: Final = frozenset(_READ_VERBS_TEXT.split())
+_UNAMBIGUOUS_READ_VERBS: Final = frozenset(["describe", "find", "get", "list", "read", "search", "show", "view"])
 """Excludes verbs such as `open` and `resolve`, which can also mean a write."""
-_MAY_DO_MORE: Final = frozenset(["and", "mark", "or"])
+_SIDE_EFFECT_MARKERS: Final = frozenset(["and", "mark", "or"])
 """Words that suggest a side effect despite a read verb, as in `get_and_lock` or `mark_read`."""
-_WRITING = (
+_WRITE_VERBS_TEXT = (
     "add append clear create del delete edit insert move pop push put remove rename replace send set update write"
 )
-_WRITES: Final = frozenset(_WRITING.split())
-BODIES: Final = frozenset(["body", "content", "contents", "data", "text", "value"])
-NAMES: Final = ("path", "key", "name", "filename", "id")
-_MAKES: Final = frozenset(["add", "append", "book", "create", "insert", "post", "reserve", "upload"])
+_WRITE_VERBS: Final = frozenset(_WRITE_VERBS_TEXT.split())
+CONTENT_PARAMETERS: Final = frozenset(["body", "content", "contents", "data", "text", "value"])
+IDENTIFIER_PARAMETERS: Final = ("path", "key", "name", "filename", "id")
+_CREATE_VERBS: Final = frozenset(["add", "append", "book", "create", "insert", "post", "reserve", "upload"])
 """The "created" object may have existed before the call, so undoing by arguments alone could delete too much."""
 
 
@@ -43,7 +43,7 @@ class ObservedCalls(NamedTuple):
     answers: tuple[str, ...] = ()
 
 
-NOTHING_SEEN = ObservedCalls()
+NO_OBSERVATIONS = ObservedCalls()
 
 
 @dataclass(frozen=True)
@@ -51,15 +51,15 @@ class ListedTool:
     """A tool definition from `tools/list`. `is_read_only` is None if the server gives no hint."""
 
     name: str
-    takes: Schema = field(default_factory=dict)
-    gives: Schema | None = None
+    input_schema: Schema = field(default_factory=dict)
+    output_schema: Schema | None = None
     is_read_only: bool | None = None
-    seen: ObservedCalls = NOTHING_SEEN
+    observed: ObservedCalls = NO_OBSERVATIONS
     is_idempotent: bool = False
     """The server's `idempotentHint`."""
 
     @property
-    def words(self) -> list[str]:
+    def name_words(self) -> list[str]:
         """The words in the tool's name, singularized."""
         return words_of(self.name)
 
@@ -68,49 +68,53 @@ class ListedTool:
         """Whether the tool probably has side effects, judging by `readOnlyHint` or else its name."""
         if self.is_read_only is not None:
             return not self.is_read_only
-        return not self.is_safe_to_call and not (_READS.intersection(self.words[:1]) and not self._names_a_change)
+        return not self.is_safe_to_call and not (
+            _READ_VERBS.intersection(self.name_words[:1]) and not self._has_write_verb
+        )
 
     @property
     def is_safe_to_call(self) -> bool:
         """Whether the tool is clearly read-only, so it needs no fence and `mcp probe` may call it freely."""
         if self.is_read_only is not None:
             return self.is_read_only
-        if _MAY_DO_MORE.intersection(words_as_written(self.name)):
+        if _SIDE_EFFECT_MARKERS.intersection(words_as_written(self.name)):
             return False
-        reads = _ONLY_READS.intersection(self.words[:1]) or {"get", "read"}.intersection(self.words[:2])
-        return bool(reads) and not self._names_a_change
+        read_verbs = _UNAMBIGUOUS_READ_VERBS.intersection(self.name_words[:1]) or {"get", "read"}.intersection(
+            self.name_words[:2]
+        )
+        return bool(read_verbs) and not self._has_write_verb
 
     @property
-    def _names_a_change(self) -> bool:
+    def _has_write_verb(self) -> bool:
         """True for `search_and_replace` and `get_or_create`, and not for `list_updates`."""
-        return bool(_WRITES.intersection(words_as_written(self.name)))
+        return bool(_WRITE_VERBS.intersection(words_as_written(self.name)))
 
     @property
     def subject(self) -> str | None:
         """The noun after the verb ("issue" in `jira_update_issue_status`), else the last word. None for one word."""
-        words = self.words
+        words = self.name_words
         for verb, subject in pairwise(words):
-            if verb in _WRITES or verb in _MAKES:
+            if verb in _WRITE_VERBS or verb in _CREATE_VERBS:
                 return subject
         return words[-1] if words[1:] else None
 
     @property
-    def makes_something(self) -> bool:
-        return any(word in _MAKES for word in self.words)
+    def has_create_verb(self) -> bool:
+        return any(word in _CREATE_VERBS for word in self.name_words)
 
     @property
     def parameters(self) -> Mapping[str, Schema]:
-        return properties_of(self.takes)
+        return get_properties(self.input_schema)
 
     @property
     def required(self) -> list[str]:
         """The required parameters, or all parameters if the schema lists none as required."""
-        required = self.takes.get("required")
+        required = self.input_schema.get("required")
         if required:
             return [name for name in required if name in self.parameters]
         return list(self.parameters)
 
-    def options_shared_with(self, other: "ListedTool") -> list[str]:
+    def find_shared_options(self, other: "ListedTool") -> list[str]:
         """Return the optional parameters of `other` that this tool also accepts, often a location or quantity.
 
         Content parameters are excluded, as are boolean flags such as `force`, whose meaning differs between tools.
@@ -118,20 +122,22 @@ class ListedTool:
         return [
             name
             for name, schema in other.parameters.items()
-            if name in self.parameters and name not in {*other.required, *BODIES} and schema.get("type") != "boolean"
+            if name in self.parameters
+            and name not in {*other.required, *CONTENT_PARAMETERS}
+            and schema.get("type") != "boolean"
         ]
 
 
-def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> ListedTool:
-    hints = as_object(listed.get("annotations"))
+def parse_tool(definition: Mapping[str, Any], observed: ObservedCalls = NO_OBSERVATIONS) -> ListedTool:
+    hints = as_object(definition.get("annotations"))
     is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
-    gives = listed.get("outputSchema")
+    output_schema = definition.get("outputSchema")
     return ListedTool(
-        str(listed.get("name")),
-        as_object(listed.get("inputSchema")),
-        gives if isinstance(gives, dict) else None,
+        str(definition.get("name")),
+        as_object(definition.get("inputSchema")),
+        output_schema if isinstance(output_schema, dict) else None,
         is_read_only if isinstance(is_read_only, bool) else None,
-        seen,
+        observed,
         is_idempotent=hints.get("idempotentHint") is True,
     )
 
@@ -140,6 +146,6 @@ def as_object(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def properties_of(schema: Schema) -> Mapping[str, Schema]:
+def get_properties(schema: Schema) -> Mapping[str, Schema]:
     """Return the property schemas of an object schema, by name."""
     return {name: as_object(value) for name, value in as_object(schema.get("properties")).items()}

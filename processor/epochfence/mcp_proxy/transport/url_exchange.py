@@ -17,11 +17,17 @@ from typing import Any, Final
 
 from epochfence.errors import extra
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.invalid_unicode import masked_stream, unmasked
-from epochfence.mcp_proxy.transport.messages import OWN_ID, Message, TransportFault, fault_error, too_long
+from epochfence.mcp_proxy.transport.invalid_unicode import mask_stream, unmask_surrogates
+from epochfence.mcp_proxy.transport.messages import (
+    PROXY_ID_PREFIX,
+    RpcMessage,
+    TransportFault,
+    build_fault_error,
+    format_size_error,
+)
 from epochfence.mcp_proxy.transport.oauth_refresh import LoginAuth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
-from epochfence.mcp_proxy.transport.token_owners import Login, Passed
+from epochfence.mcp_proxy.transport.token_owners import ForwardedToken, StoredLogin
 from epochfence.system.asyncio_compat import timeout
 
 with extra("mcp-http"):
@@ -29,24 +35,29 @@ with extra("mcp-http"):
     from mcp.client.oauth import AuthorizationRequiredError, OAuthError, UserAuth
     from mcp_types import JSONRPCError, JSONRPCRequest
 
-_CONNECT_S: Final = 30.0
-_OLD_TRANSPORT_S: Final = 5.0
-_NEVER_SENT: Final = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.LocalProtocolError)
-_MAY_HAVE_RUN: Final = (303, 408, 499)
+_CONNECT_TIMEOUT_S: Final = 30.0
+_LEGACY_PROBE_TIMEOUT_S: Final = 5.0
+_NOT_SENT_ERRORS: Final = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.LocalProtocolError)
+_AMBIGUOUS_STATUSES: Final = (303, 408, 499)
 """Non-5xx statuses after which the tool may have run: 303 points to a result, and the others are gateway timeouts."""
-_SDK_NO_ANSWER: Final = ("Failed to parse ", "SSE stream ", "Unexpected content type", "server answered a request with")
+_SDK_BAD_RESPONSE_PREFIXES: Final = (
+    "Failed to parse ",
+    "SSE stream ",
+    "Unexpected content type",
+    "server answered a request with",
+)
 """Prefixes of the error messages that the SDK synthesizes for an unreadable response."""
-_SDK_NO_BODY: Final = ("Server returned an error response", "Session terminated", "Not Found")
+_SDK_BARE_STATUS_MESSAGES: Final = ("Server returned an error response", "Session terminated", "Not Found")
 """The messages that the SDK synthesizes for an HTTP error without a JSON-RPC body."""
-_SCOPE: Final = re.compile(r'(?<![\w-])scope\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
-_LOGIN: Final = "run `epochfence mcp login` with the config or the server's URL"
-OLD_TRANSPORT: Final = (
+_SCOPE_PARAMETER: Final = re.compile(r'(?<![\w-])scope\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
+_LOGIN_HINT: Final = "run `epochfence mcp login` with the config or the server's URL"
+LEGACY_TRANSPORT_MESSAGE: Final = (
     "the URL speaks only HTTP+SSE, the transport of MCP 2024-11-05, which epochfence does not. "
     "Use the server's URL for streamable HTTP, which often ends in /mcp"
 )
 
 
-class Exchange(OpenRequest):
+class HttpExchange(OpenRequest):
     """A JSON-RPC request with the status and headers of its latest HTTP response. `status` is None until then."""
 
     def __init__(self, request: JSONRPCRequest) -> None:
@@ -54,144 +65,149 @@ class Exchange(OpenRequest):
         self.request = request
         self.status: int | None = None
         self.headers: Mapping[str, str] = {}
-        self.is_too_long = False
+        self.is_oversized = False
 
     @property
-    def is_own(self) -> bool:
+    def is_proxy_request(self) -> bool:
         """Whether the request originated in the proxy rather than a client."""
-        return str(self.request.id).startswith(OWN_ID)
+        return str(self.request.id).startswith(PROXY_ID_PREFIX)
 
 
-EXCHANGE: Final[ContextVar[Exchange | None]] = ContextVar("exchange", default=None)
+CURRENT_EXCHANGE: Final[ContextVar[HttpExchange | None]] = ContextVar("exchange", default=None)
 """Links httpx hooks and incoming messages to their request. The SDK propagates the sender's context to both."""
 
 
-Token = tuple[Login, UserAuth] | Passed | None
+TokenSource = tuple[StoredLogin, UserAuth] | ForwardedToken | None
 
 
 class _MaskingClient(httpx2.AsyncClient):
     """An HTTP client that hides lone surrogates from the SDK but keeps them on the wire (see `invalid_unicode`)."""
 
-    def build_request(self, *arguments: Any, **options: Any) -> httpx2.Request:
+    def build_request(self, *args: Any, **kwargs: Any) -> httpx2.Request:
         """Build a request, restoring masked surrogates in its JSON body."""
-        message = options.pop("json", None)
+        message = kwargs.pop("json", None)
         if message is None:
-            return super().build_request(*arguments, **options)
-        options["content"] = unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode())
-        request = super().build_request(*arguments, **options)
+            return super().build_request(*args, **kwargs)
+        kwargs["content"] = unmask_surrogates(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode())
+        request = super().build_request(*args, **kwargs)
         request.headers.setdefault("Content-Type", "application/json")
         return request
 
-    async def send(self, *arguments: Any, **options: Any) -> httpx2.Response:
+    async def send(self, *args: Any, **kwargs: Any) -> httpx2.Response:
         """Send a request and mask the response body by patching `aiter_bytes`, which all read methods use."""
-        response = await super().send(*arguments, **options)
+        response = await super().send(*args, **kwargs)
         read_body = response.aiter_bytes
 
         def read_masked_body(chunk_size: int | None = None) -> AsyncGenerator[bytes, None]:
-            return masked_stream(read_body(chunk_size))
+            return mask_stream(read_body(chunk_size))
 
         response.aiter_bytes = read_masked_body  # type: ignore[method-assign]
         return response
 
 
-class HttpAccess:
+class HttpCredentials:
     """Credentials for an upstream server: configured headers, plus a stored login or a client's forwarded token."""
 
-    def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
+    def __init__(self, headers: Mapping[str, str], user: str, token: TokenSource) -> None:
         self._headers = headers
         self._user = user
-        self.passed: Passed | None = None
-        self.login: Login | None = None
+        self.forwarded_token: ForwardedToken | None = None
+        self.login: StoredLogin | None = None
         self._auth: httpx2.Auth | None = None
-        if isinstance(token, Passed):
-            self.passed = token
-            self._auth = _PassedAuth(token)
+        if isinstance(token, ForwardedToken):
+            self.forwarded_token = token
+            self._auth = _ForwardedTokenAuth(token)
         elif token is not None:
             self.login = token[0]
             self._auth = LoginAuth(user, *token)
 
-    def client(self) -> httpx2.AsyncClient:
+    def create_client(self) -> httpx2.AsyncClient:
         return _MaskingClient(
             headers=dict(self._headers),
             auth=self._auth,
-            verify=certificates(),
+            verify=get_ssl_context(),
             # No read timeout: the server may wait for user input before responding.
-            timeout=httpx2.Timeout(_CONNECT_S, read=None),
+            timeout=httpx2.Timeout(_CONNECT_TIMEOUT_S, read=None),
             limits=httpx2.Limits(max_connections=None),  # a cancelled call may keep its connection for ever
-            event_hooks={"request": [_note_request], "response": [_note_response, self._note_missing_scopes]},
+            event_hooks={
+                "request": [_reset_exchange_status],
+                "response": [_record_response, self._record_missing_scopes],
+            },
         )
 
-    async def _note_missing_scopes(self, response: httpx2.Response) -> None:
+    async def _record_missing_scopes(self, response: httpx2.Response) -> None:
         """Store the scopes listed in a 403, so that the next `mcp login` requests them."""
         if self.login is not None and response.status_code == 403:
             with suppress(OSError):
-                self.login.add_wanted_scopes(missing_scopes(response.headers.get("www-authenticate", "")))
+                self.login.add_pending_scopes(parse_missing_scopes(response.headers.get("www-authenticate", "")))
 
-    def who_must_sign_in(self) -> str:
+    def format_sign_in_hint(self) -> str:
         """Return instructions for the user after an authentication failure."""
-        if self.passed is not None:
-            return f"{self._user if self.passed.authorization else 'the user'} must sign in, in their MCP client"
+        if self.forwarded_token is not None:
+            return (
+                f"{self._user if self.forwarded_token.authorization else 'the user'} must sign in, in their MCP client"
+            )
         if self._auth is not None:
-            return f"{self._user} must sign in again: {_LOGIN}"
+            return f"{self._user} must sign in again: {_LOGIN_HINT}"
         if any(name.lower() == "authorization" for name in self._headers):
             return "renew the token in `headers` of the config, and start the client again"
-        return f"sign in with OAuth: {_LOGIN}. Or put a token into `headers` of the config. Then start the client again"
+        return f"sign in with OAuth: {_LOGIN_HINT}. Or put a token into `headers` of the config. Then start the client again"
 
 
 @cache
-def certificates() -> SSLContext:
+def get_ssl_context() -> SSLContext:
     """Return a shared SSL context. Loading the CA certificates takes longer than a tool call."""
     context: SSLContext = httpx2.create_ssl_context()
     return context
 
 
-async def _note_request(request: httpx2.Request) -> None:
-    if request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
+async def _reset_exchange_status(request: httpx2.Request) -> None:
+    if request.method == "POST" and (exchange := CURRENT_EXCHANGE.get()) is not None:
         # A request retried after a 401 may run, so the previous attempt's status no longer applies.
         exchange.status = None
 
 
-async def _note_response(response: httpx2.Response) -> None:
+async def _record_response(response: httpx2.Response) -> None:
     """Record the status and headers in the current exchange, and reject an oversized body."""
-    if response.request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
+    if response.request.method == "POST" and (exchange := CURRENT_EXCHANGE.get()) is not None:
         exchange.status = response.status_code
         exchange.headers = response.headers
         length = response.headers.get("content-length", "")
         if length.isdecimal() and int(length) > messages.MESSAGE_MAX_BYTES:
-            exchange.is_too_long = True
+            exchange.is_oversized = True
             raise httpx2.ReadError("too long")
 
 
-class _PassedAuth(httpx2.Auth):
+class _ForwardedTokenAuth(httpx2.Auth):
     """Sends the client's token. After a 401, proxy requests such as undos are retried with the user's latest token."""
 
     requires_request_body = True
 
-    def __init__(self, passed: Passed) -> None:
-        self._passed = passed
+    def __init__(self, token: ForwardedToken) -> None:
+        self._token = token
 
     async def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
-        if (sent := self._passed.authorization) is not None:
-            request.headers["Authorization"] = sent
+        if (sent_token := self._token.authorization) is not None:
+            request.headers["Authorization"] = sent_token
         response = yield request
-        exchange = EXCHANGE.get()
-        newest = self._passed.newest
+        exchange = CURRENT_EXCHANGE.get()
+        latest_token = self._token.latest_for_user
         # Without an exchange, this is a notification or session teardown, which changes no data.
-        is_ours = exchange is None or exchange.is_own
-        if response.status_code == 401 and is_ours and newest is not None and newest != sent:
-            request.headers["Authorization"] = newest
+        can_switch_token = exchange is None or exchange.is_proxy_request
+        if response.status_code == 401 and can_switch_token and latest_token is not None and latest_token != sent_token:
+            request.headers["Authorization"] = latest_token
             yield request
 
 
-def missing_scopes(challenge: str) -> list[str]:
+def parse_missing_scopes(challenge: str) -> list[str]:
     """Return the scopes in a `WWW-Authenticate` header that reports `insufficient_scope`."""
-    named = _SCOPE.search(challenge)
-    return [] if named is None or "insufficient_scope" not in challenge else (named[1] or named[2] or "").split()
+    match = _SCOPE_PARAMETER.search(challenge)
+    return [] if match is None or "insufficient_scope" not in challenge else (match[1] or match[2] or "").split()
 
 
-def fault_in(
-    exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None, access: HttpAccess
-) -> Message | None:
+def classify_sdk_error(
+    exchange: HttpExchange, sdk_error: JSONRPCError, cause: Exception | None, credentials: HttpCredentials
+) -> RpcMessage | None:
     """Return an error response tagged with a `TransportFault`, or None if `sdk_error` came from the server itself.
 
     `cause` is the exception that the SDK caught, if any.
@@ -200,48 +216,54 @@ def fault_in(
     status = exchange.status
     text = sdk_error.error.message
     challenge = exchange.headers.get("www-authenticate", "")
-    if exchange.is_too_long:
-        return fault_error(request_id, TransportFault.LOST, too_long("the answer of the server"))
+    if exchange.is_oversized:
+        return build_fault_error(request_id, TransportFault.LOST, format_size_error("the answer of the server"))
     if status is not None and 200 <= status < 300:
-        is_lost = cause is not None or text.startswith(_SDK_NO_ANSWER)
+        is_lost = cause is not None or text.startswith(_SDK_BAD_RESPONSE_PREFIXES)
         if not is_lost:
             return None
         # Use a fixed message, because the SDK's may quote the response body.
-        return fault_error(request_id, TransportFault.LOST, "the server's answer broke off or is no message")
+        return build_fault_error(request_id, TransportFault.LOST, "the server's answer broke off or is no message")
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
-        return fault_error(
+        return build_fault_error(
             request_id, TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}"
         )
     if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
-        wants = "a valid token (HTTP 401)"
+        requirement = "a valid token (HTTP 401)"
         if status == 403:
-            wants = f"a token with more scopes (HTTP 403, it names {' '.join(missing_scopes(challenge)) or 'none'})"
-        text = f"the server wants {wants}: {access.who_must_sign_in()}"
-        return fault_error(request_id, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
-    if status is None and isinstance(cause, _NEVER_SENT):
-        return fault_error(request_id, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
+            requirement = (
+                f"a token with more scopes (HTTP 403, it names {' '.join(parse_missing_scopes(challenge)) or 'none'})"
+            )
+        text = f"the server wants {requirement}: {credentials.format_sign_in_hint()}"
+        return build_fault_error(request_id, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
+    if status is None and isinstance(cause, _NOT_SENT_ERRORS):
+        return build_fault_error(
+            request_id, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})"
+        )
     if status is None:
-        return fault_error(request_id, TransportFault.LOST, "the connection to the server broke before its answer")
-    has_servers_text = cause is None and text not in _SDK_NO_BODY
+        return build_fault_error(
+            request_id, TransportFault.LOST, "the connection to the server broke before its answer"
+        )
+    has_server_message = cause is None and text not in _SDK_BARE_STATUS_MESSAGES
     # MCP uses these statuses for ordinary JSON-RPC errors.
-    if has_servers_text and status in (400, 404):
+    if has_server_message and status in (400, 404):
         return None
     data: dict[str, Any] = {}
     if retry_after := exchange.headers.get("retry-after"):
         data["retry_after"] = retry_after
-    detail = f": {text}" if has_servers_text else ""
+    detail = f": {text}" if has_server_message else ""
     text = f"the server answers with HTTP {status}{detail}"
-    fault = TransportFault.LOST if status >= 500 or status in _MAY_HAVE_RUN else TransportFault.REFUSED
-    return fault_error(request_id, fault, text, sdk_error.error.code, status=status, **data)
+    fault = TransportFault.LOST if status >= 500 or status in _AMBIGUOUS_STATUSES else TransportFault.REFUSED
+    return build_fault_error(request_id, fault, text, sdk_error.error.code, status=status, **data)
 
 
-async def speaks_old_transport(url: str, access: HttpAccess) -> bool:
+async def detect_legacy_transport(url: str, credentials: HttpCredentials) -> bool:
     """Return whether the URL uses the legacy HTTP+SSE transport, whose stream starts with an `endpoint` event."""
-    EXCHANGE.set(None)
+    CURRENT_EXCHANGE.set(None)
     with suppress(httpx2.HTTPError, httpx2.SSEError, OAuthError, TimeoutError):
         async with (
-            timeout(_OLD_TRANSPORT_S),
-            access.client() as http,
+            timeout(_LEGACY_PROBE_TIMEOUT_S),
+            credentials.create_client() as http,
             http.stream("GET", url, headers={"Accept": "text/event-stream"}) as response,
         ):
             async for event in httpx2.EventSource(response):

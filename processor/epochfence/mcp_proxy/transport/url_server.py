@@ -20,33 +20,33 @@ from epochfence.errors import extra
 from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
-from epochfence.mcp_proxy.transport.invalid_unicode import masked, unmasked
+from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates, unmask_surrogates
 from epochfence.mcp_proxy.transport.messages import (
-    OWN_ID,
     PARSE_ERROR,
-    REQUEST_KEY,
+    PROXY_ID_PREFIX,
+    RELATED_REQUEST_KEY,
     VERSION_KEY,
-    Message,
+    RpcMessage,
     TransportFault,
-    fault_error,
-    object_in,
+    build_fault_error,
+    build_rpc_error,
+    format_size_error,
+    get_object,
     parse_line,
-    protocol_error,
     to_line,
-    too_long,
 )
-from epochfence.mcp_proxy.transport.oauth_refresh import auth_of
+from epochfence.mcp_proxy.transport.oauth_refresh import create_user_auth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
-from epochfence.mcp_proxy.transport.token_owners import NEW_TOKEN, Passed, login_of
+from epochfence.mcp_proxy.transport.token_owners import TOKEN_UPDATE_METHOD, ForwardedToken, get_stored_login
 from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES
 from epochfence.mcp_proxy.transport.url_exchange import (
-    EXCHANGE,
-    OLD_TRANSPORT,
-    Exchange,
-    HttpAccess,
-    Token,
-    fault_in,
-    speaks_old_transport,
+    CURRENT_EXCHANGE,
+    LEGACY_TRANSPORT_MESSAGE,
+    HttpCredentials,
+    HttpExchange,
+    TokenSource,
+    classify_sdk_error,
+    detect_legacy_transport,
 )
 from epochfence.system.tasks import RunningTasks
 
@@ -73,19 +73,19 @@ with extra("mcp-http"):
 
 log = Log()
 
-_LEAVE_S = 5.0
-_GREETING_S = 60.0
-_LISTING_ID: Final = f"{OWN_ID}tools"
-_REPEATED_ID: Final = f"{OWN_ID}again"
-_READY: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
+_CLOSE_TIMEOUT_S = 5.0
+_INITIALIZE_TIMEOUT_S = 60.0
+_LIST_TOOLS_ID: Final = f"{PROXY_ID_PREFIX}tools"
+_REINITIALIZE_ID: Final = f"{PROXY_ID_PREFIX}again"
+_INITIALIZED_NOTIFICATION: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
 
 
-class _Incoming(NamedTuple):
+class _IncomingItem(NamedTuple):
     """An item in the incoming queue. A None `message` means the session closed; a None `session` means shutdown."""
 
-    link: "_UrlSession | None"
+    session: "_UrlSession | None"
     message: SessionMessage | None
-    about: Exchange | None = None
+    exchange: HttpExchange | None = None
     """The request whose response stream carried the message."""
 
 
@@ -95,21 +95,21 @@ class _UrlSession:
     It runs in its own task, because the SDK's transport context must be entered and exited in the same task.
     """
 
-    def __init__(self, url: str, access: HttpAccess, incoming: "asyncio.Queue[_Incoming]") -> None:
+    def __init__(self, url: str, credentials: HttpCredentials, incoming: "asyncio.Queue[_IncomingItem]") -> None:
         self._url = url
-        self._access = access
+        self._credentials = credentials
         self._incoming = incoming
-        self.open: OpenRequests[Exchange] = OpenRequests()
-        self._leaving = asyncio.Event()
-        self._begun = asyncio.Event()
+        self.open_requests: OpenRequests[HttpExchange] = OpenRequests()
+        self._close_requested = asyncio.Event()
+        self._started = asyncio.Event()
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
         """Keep the SDK transport open until `close` is called. If it closes early, report that through the queue."""
-        EXCHANGE.set(None)
+        CURRENT_EXCHANGE.set(None)
         try:
             async with (
-                self._access.client() as http,
+                self._credentials.create_client() as http,
                 streamable_http_client(
                     self._url,
                     http_client=http,
@@ -117,24 +117,24 @@ class _UrlSession:
                     keep_open_on_network_error=True,
                 ) as (incoming, self._outgoing),
             ):
-                self._begun.set()
-                reading = asyncio.create_task(self._read(incoming))
-                leaving = asyncio.create_task(self._leaving.wait())
-                await asyncio.wait([reading, leaving], return_when=asyncio.FIRST_COMPLETED)
-                reading.cancel()
-                leaving.cancel()
+                self._started.set()
+                read_task = asyncio.create_task(self._enqueue_messages(incoming))
+                close_waiter = asyncio.create_task(self._close_requested.wait())
+                await asyncio.wait([read_task, close_waiter], return_when=asyncio.FIRST_COMPLETED)
+                read_task.cancel()
+                close_waiter.cancel()
         except* Exception as errors:  # noqa: BLE001 - an error of the library ends only this session
-            kinds = [type(error).__name__ for error in errors.exceptions]
-            log.warning("the session with the server has ended", kinds=kinds)
+            error_types = [type(error).__name__ for error in errors.exceptions]
+            log.warning("the session with the server has ended", kinds=error_types)
         finally:
-            self._begun.set()
-            if not self._leaving.is_set():
-                self._incoming.put_nowait(_Incoming(self, None))
+            self._started.set()
+            if not self._close_requested.is_set():
+                self._incoming.put_nowait(_IncomingItem(self, None))
 
-    async def _read(self, incoming: Any) -> None:
+    async def _enqueue_messages(self, incoming: Any) -> None:
         async for received in incoming:
             if isinstance(received, SessionMessage):
-                self._incoming.put_nowait(_Incoming(self, received, incoming.last_context.get(EXCHANGE)))
+                self._incoming.put_nowait(_IncomingItem(self, received, incoming.last_context.get(CURRENT_EXCHANGE)))
             else:
                 log.warning("the server sent something that is not a message", kind=type(received).__name__)
 
@@ -142,18 +142,18 @@ class _UrlSession:
         """Send a message, or drop it if the session has closed."""
         exchange = None
         if isinstance(message.message, JSONRPCRequest):
-            exchange = Exchange(message.message)
-            self.open.add(exchange)
-        EXCHANGE.set(exchange)
-        await self._begun.wait()
+            exchange = HttpExchange(message.message)
+            self.open_requests.add(exchange)
+        CURRENT_EXCHANGE.set(exchange)
+        await self._started.wait()
         if not self.task.done():
             with suppress(Exception):
                 await self._outgoing.send(message)
 
-    async def leave(self) -> None:
+    async def close(self) -> None:
         """Close the transport, which also terminates the session on the server."""
-        self._leaving.set()
-        await asyncio.wait([self.task], timeout=_LEAVE_S)
+        self._close_requested.set()
+        await asyncio.wait([self.task], timeout=_CLOSE_TIMEOUT_S)
         self.task.cancel()
 
 
@@ -171,65 +171,71 @@ class UrlServer:
     """
 
     def __init__(
-        self, url: str, headers: Mapping[str, str], *, user: str = "", token: Token = None, names_requests: bool = False
+        self,
+        url: str,
+        headers: Mapping[str, str],
+        *,
+        user: str = "",
+        token: TokenSource = None,
+        tag_log_messages: bool = False,
     ) -> None:
         self._url = url
-        self._access = HttpAccess(headers, user, token)
-        self._names_requests = names_requests
-        self._incoming: asyncio.Queue[_Incoming] = asyncio.Queue()
-        self._version: str | None = None
-        self._initialize: JSONRPCRequest | None = None
+        self._credentials = HttpCredentials(headers, user, token)
+        self._tag_log_messages = tag_log_messages
+        self._incoming: asyncio.Queue[_IncomingItem] = asyncio.Queue()
+        self._protocol_version: str | None = None
+        self._initialize_request: JSONRPCRequest | None = None
         self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
-        self._is_greeted = True
+        self._is_session_valid = True
         """False from the time the server reports an unknown session until it has been renewed."""
-        self._waiting: list[Any] = []
+        self._queued_messages: list[Any] = []
         """Client messages waiting for the session to be renewed."""
-        self._repeated: set[str] = set()
-        self._without_headers: list[JSONRPCRequest] = []
-        self._pages = 0
-        self._leaving = RunningTasks()
-        self._input_has_ended = False
+        self._retried_ids: set[str] = set()
+        self._calls_awaiting_schemas: list[JSONRPCRequest] = []
+        self._tool_page_count = 0
+        self._close_tasks = RunningTasks()
+        self._is_input_closed = False
 
     async def start(self) -> None:
         """Create the first session. An unreachable server is reported later, as an error for each request."""
-        self._links = [_UrlSession(self._url, self._access, self._incoming)]
+        self._sessions = [_UrlSession(self._url, self._credentials, self._incoming)]
         """The last session is the current one. Earlier ones are draining."""
 
     async def send(self, line: bytes) -> None:
         """Send a message, or queue it while the session is being renewed."""
         try:
-            message = jsonrpc_message_adapter.validate_json(masked(line), by_name=False)
+            message = jsonrpc_message_adapter.validate_json(mask_surrogates(line), by_name=False)
         except ValidationError:
-            await self._refuse(line)
+            await self._handle_batch_or_invalid_line(line)
             return
         method = getattr(message, "method", None)
         params = getattr(message, "params", None) or {}
-        if method == NEW_TOKEN:
-            if self._access.passed is not None:
-                self._access.passed.renew(params.get("authorization"))
+        if method == TOKEN_UPDATE_METHOD:
+            if self._credentials.forwarded_token is not None:
+                self._credentials.forwarded_token.update(params.get("authorization"))
             return
-        if method == "notifications/cancelled" and self._version is None:
+        if method == "notifications/cancelled" and self._protocol_version is None:
             # In the sessionless protocol, the SDK cancels by closing the request's stream, so no response will arrive.
-            self._links[-1].open.pop(params.get("requestId"))
-        if _begins_a_session(message):
-            self._initialize = message
-            self._version = None
-            self._is_greeted = True
-        if self._is_greeted:
+            self._sessions[-1].open_requests.pop(params.get("requestId"))
+        if _is_initialize(message):
+            self._initialize_request = message
+            self._protocol_version = None
+            self._is_session_valid = True
+        if self._is_session_valid:
             await self._send(message)
             return
-        self._waiting.append(message)
-        if isinstance(message, JSONRPCRequest) and self._links[-1].open.get(_REPEATED_ID) is None:
+        self._queued_messages.append(message)
+        if isinstance(message, JSONRPCRequest) and self._sessions[-1].open_requests.get(_REINITIALIZE_ID) is None:
             await self._renew_session()
 
-    async def _refuse(self, line: bytes) -> None:
+    async def _handle_batch_or_invalid_line(self, line: bytes) -> None:
         """Handle a line that the SDK cannot parse as a single message.
 
         Split a batch, since MCP dropped batching after 2025-03-26. Reject anything else, echoing the request id if
         there is one so that the client does not hang.
         """
         try:
-            parsed = parse_line(masked(line))
+            parsed = parse_line(mask_surrogates(line))
         except (ValueError, RecursionError):
             parsed = None
         if isinstance(parsed, list) and parsed:
@@ -239,239 +245,268 @@ class UrlServer:
         request_id = None
         if isinstance(parsed, dict) and "method" in parsed and type(parsed.get("id")) in (str, int):
             request_id = parsed["id"]
-        refusal = protocol_error(request_id, PARSE_ERROR, "this is not a message of the protocol")
+        error = build_rpc_error(request_id, PARSE_ERROR, "this is not a message of the protocol")
         self._incoming.put_nowait(
-            _Incoming(self._links[-1], SessionMessage(jsonrpc_message_adapter.validate_python(refusal)))
+            _IncomingItem(self._sessions[-1], SessionMessage(jsonrpc_message_adapter.validate_python(error)))
         )
 
     async def _send(self, message: Any) -> None:
         """Send a message on the current session, with the headers that MCP requires."""
-        headers = self._headers_of(message) if not _begins_a_session(message) else None
-        await self._links[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
+        headers = self._build_headers(message) if not _is_initialize(message) else None
+        await self._sessions[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
-    def _headers_of(self, message: Any) -> dict[str, str] | None:
+    def _build_headers(self, message: Any) -> dict[str, str] | None:
         params: dict[str, Any] = getattr(message, "params", None) or {}
         meta = params.get("_meta")
         version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
         if version is None:
-            return None if not self._version else {MCP_PROTOCOL_VERSION_HEADER: self._version}
+            return None if not self._protocol_version else {MCP_PROTOCOL_VERSION_HEADER: self._protocol_version}
         # MCP 2026-07-28 also mirrors the method, the target's name and selected tool arguments in headers.
         headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
-        name = params.get(messages.name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
+        name = params.get(messages.get_name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
         if isinstance(name, str):
             headers[MCP_NAME_HEADER] = encode_header_value(name)
         if isinstance(name, str) and message.method == "tools/call":
-            headers |= mcp_param_headers(self._parameter_headers.get(name, {}), object_in(params, "arguments"))
+            headers |= mcp_param_headers(self._parameter_headers.get(name, {}), get_object(params, "arguments"))
         return headers
 
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield server messages until the current session closes, or input is closed and no requests remain."""
         while True:
-            link, received, about = await self._incoming.get()
-            if link is None or (received is None and link is self._links[-1]):
+            session, received, related_exchange = await self._incoming.get()
+            if session is None or (received is None and session is self._sessions[-1]):
                 return
             # Here, `received` is None only if an old, draining session has closed.
-            for_client = self._lost_with(link) if received is None else await self._for_client(link, received, about)
-            for message in for_client:
-                yield unmasked(_line_of(message))
-            if self._input_has_ended and not self._has_open_requests:
+            client_messages = (
+                self._fail_session(session)
+                if received is None
+                else await self._handle_server_message(session, received, related_exchange)
+            )
+            for message in client_messages:
+                yield unmask_surrogates(_encode_line(message))
+            if self._is_input_closed and not self._has_open_requests:
                 return
 
     @property
     def _has_open_requests(self) -> bool:
-        return any(link.open for link in self._links) or any(
-            isinstance(message, JSONRPCRequest) for message in self._waiting
+        return any(session.open_requests for session in self._sessions) or any(
+            isinstance(message, JSONRPCRequest) for message in self._queued_messages
         )
 
-    def _lost_with(self, link: _UrlSession) -> list[Any]:
+    def _fail_session(self, session: _UrlSession) -> list[Any]:
         """Remove a closed session, and return an error response for each request still open on it."""
-        lost = link.open.pop_all()
-        if link in self._links:
-            self._links.remove(link)
-        return [fault_error(exchange.request.id, TransportFault.LOST, "the session has ended") for exchange in lost]
+        lost_exchanges = session.open_requests.pop_all()
+        if session in self._sessions:
+            self._sessions.remove(session)
+        return [
+            build_fault_error(exchange.request.id, TransportFault.LOST, "the session has ended")
+            for exchange in lost_exchanges
+        ]
 
-    async def _for_client(self, link: _UrlSession, received: SessionMessage, about: Exchange | None) -> list[Any]:
+    async def _handle_server_message(
+        self, session: _UrlSession, received: SessionMessage, related_exchange: HttpExchange | None
+    ) -> list[Any]:
         """Process a server message and return the messages to send to the client.
 
         The list is empty if the request will be retried or was internal to this class.
         """
         message = received.message
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
-            if self._names_requests and about is not None and message.method == "notifications/message":
+            if self._tag_log_messages and related_exchange is not None and message.method == "notifications/message":
                 params = message.params or {}
-                message.params = {**params, "_meta": {**object_in(params, "_meta"), REQUEST_KEY: about.request.id}}
+                message.params = {
+                    **params,
+                    "_meta": {**get_object(params, "_meta"), RELATED_REQUEST_KEY: related_exchange.request.id},
+                }
             return [message]
         request_id = str(message.id)
-        exchange = link.open.pop(message.id)
+        exchange = session.open_requests.pop(message.id)
         request = exchange.request if exchange is not None else None
         if exchange is not None and isinstance(message, JSONRPCError):
-            message = await self._explained(exchange, message, getattr(received.metadata, "cause", None))
-        is_forgotten = getattr(received.metadata, "error_type", None) is SessionNotFoundError
-        for_client: list[Any] = []
-        if request is not None and is_forgotten and self._initialize is not None and request_id not in self._repeated:
-            await self._repeat(link, request)
-        elif request is not None and _lacks_headers(request, message) and request_id not in self._repeated:
-            await self._repeat_with_headers(request)
-        elif request is not None and request_id == _LISTING_ID:
-            await self._go_on_listing(request, message)
-        elif request_id == _REPEATED_ID:
-            if link is self._links[-1] and not self._is_greeted:
-                for_client = await self._begin(message)
+            message = await self._translate_error(exchange, message, getattr(received.metadata, "cause", None))
+        is_session_expired = getattr(received.metadata, "error_type", None) is SessionNotFoundError
+        client_messages: list[Any] = []
+        if (
+            request is not None
+            and is_session_expired
+            and self._initialize_request is not None
+            and request_id not in self._retried_ids
+        ):
+            await self._retry_in_new_session(session, request)
+        elif request is not None and _is_header_mismatch(request, message) and request_id not in self._retried_ids:
+            await self._retry_with_headers(request)
+        elif request is not None and request_id == _LIST_TOOLS_ID:
+            await self._handle_tools_page(request, message)
+        elif request_id == _REINITIALIZE_ID:
+            if session is self._sessions[-1] and not self._is_session_valid:
+                client_messages = await self._complete_renewal(message)
         else:
-            self._repeated.discard(request_id)
+            self._retried_ids.discard(request_id)
             if isinstance(message, JSONRPCResponse):
-                self._learn(message.result)
-            for_client = [message]
-        self._leave_former()
-        return for_client
+                self._record_header_inputs(message.result)
+            client_messages = [message]
+        self._close_drained_sessions()
+        return client_messages
 
-    async def _explained(self, exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None) -> JSONRPCError:
+    async def _translate_error(
+        self, exchange: HttpExchange, sdk_error: JSONRPCError, cause: Exception | None
+    ) -> JSONRPCError:
         """Replace an error synthesized by the SDK with a transport fault. Return the server's own errors unchanged."""
-        fault = fault_in(exchange, sdk_error, cause, self._access)
-        is_first = _begins_a_session(exchange.request) and exchange.status in (400, 404, 405)
-        if is_first and await speaks_old_transport(self._url, self._access):
-            fault = fault_error(exchange.request.id, TransportFault.REFUSED, OLD_TRANSPORT)
+        fault = classify_sdk_error(exchange, sdk_error, cause, self._credentials)
+        is_initialize_rejected = _is_initialize(exchange.request) and exchange.status in (400, 404, 405)
+        if is_initialize_rejected and await detect_legacy_transport(self._url, self._credentials):
+            fault = build_fault_error(exchange.request.id, TransportFault.REFUSED, LEGACY_TRANSPORT_MESSAGE)
         if fault is None:
             return sdk_error
         return JSONRPCError.model_validate(fault)
 
-    async def _repeat_with_headers(self, refused: JSONRPCRequest) -> None:
+    async def _retry_with_headers(self, request: JSONRPCRequest) -> None:
         """Queue a call rejected for its `Mcp-Param-*` headers, and fetch the tool schemas that define them.
 
         This happens on a connection that has not seen `tools/list` yet, such as one opened for an undo.
         """
-        self._repeated.add(str(refused.id))
-        self._without_headers.append(refused)
-        if len(self._without_headers) == 1:
-            self._pages = 0
-            meta = messages.sender_in(object_in(refused.params or {}, "_meta"))
-            await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
+        self._retried_ids.add(str(request.id))
+        self._calls_awaiting_schemas.append(request)
+        if len(self._calls_awaiting_schemas) == 1:
+            self._tool_page_count = 0
+            meta = messages.extract_sender_meta(get_object(request.params or {}, "_meta"))
+            await self._send(
+                JSONRPCRequest(jsonrpc="2.0", id=_LIST_TOOLS_ID, method="tools/list", params={"_meta": meta})
+            )
 
-    async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
+    async def _handle_tools_page(self, request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> None:
         """Record a page of `tools/list` and request the next. After the last page, retry the queued calls."""
-        result = answer.result if isinstance(answer, JSONRPCResponse) else {}
-        self._learn(result)
-        self._pages += 1
-        if result.get("nextCursor") and self._pages < MAX_TOOL_PAGES:
+        result = response.result if isinstance(response, JSONRPCResponse) else {}
+        self._record_header_inputs(result)
+        self._tool_page_count += 1
+        if result.get("nextCursor") and self._tool_page_count < MAX_TOOL_PAGES:
             params = {**(request.params or {}), "cursor": result["nextCursor"]}
             await self._send(request.model_copy(update={"params": params}))
             return
         if result.get("nextCursor"):
-            log.warning("the list of tools is too long: calls of later tools lack their headers", pages=self._pages)
-        waiting = self._without_headers
-        self._without_headers = []
-        for call in waiting:
+            log.warning(
+                "the list of tools is too long: calls of later tools lack their headers", pages=self._tool_page_count
+            )
+        queued = self._calls_awaiting_schemas
+        self._calls_awaiting_schemas = []
+        for call in queued:
             await self._send(call)
 
-    def _learn(self, result: dict[str, Any]) -> None:
+    def _record_header_inputs(self, result: dict[str, Any]) -> None:
         """Record the protocol version and each tool's header parameters, if present, for `_build_headers`."""
         if isinstance(result.get("protocolVersion"), str):
-            self._version = result["protocolVersion"]
+            self._protocol_version = result["protocolVersion"]
         tools = result.get("tools")
         for tool in tools if isinstance(tools, list) else []:
             if isinstance(tool, dict) and isinstance(tool.get("name"), str):
                 self._parameter_headers[tool["name"]] = x_mcp_header_map(tool.get("inputSchema"))
 
-    async def _repeat(self, link: _UrlSession, refused: JSONRPCRequest) -> None:
+    async def _retry_in_new_session(self, session: _UrlSession, request: JSONRPCRequest) -> None:
         """Retry a request that failed with "session not found", renewing the session if necessary."""
-        self._repeated.add(str(refused.id))
-        if self._is_greeted and link is not self._links[-1]:  # the session was renewed for another request
-            await self._send(refused)
+        self._retried_ids.add(str(request.id))
+        if self._is_session_valid and session is not self._sessions[-1]:  # the session was renewed for another request
+            await self._send(request)
             return
-        self._waiting.append(refused)
-        if self._is_greeted:
-            self._is_greeted = False
+        self._queued_messages.append(request)
+        if self._is_session_valid:
+            self._is_session_valid = False
             await self._renew_session()
 
     async def _renew_session(self) -> None:
         """Open a new session and replay the client's `initialize` on it."""
-        assert self._initialize is not None, "only a session can be forgotten"
+        assert self._initialize_request is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
-        link = _UrlSession(self._url, self._access, self._incoming)
-        self._links.append(link)
-        self._leave_former()
-        self._version = None
-        asyncio.get_running_loop().call_later(_GREETING_S, self._wait_no_longer, link)
-        await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
+        session = _UrlSession(self._url, self._credentials, self._incoming)
+        self._sessions.append(session)
+        self._close_drained_sessions()
+        self._protocol_version = None
+        asyncio.get_running_loop().call_later(_INITIALIZE_TIMEOUT_S, self._time_out_renewal, session)
+        await self._send(self._initialize_request.model_copy(update={"id": _REINITIALIZE_ID}))
 
-    def _wait_no_longer(self, link: _UrlSession) -> None:
+    def _time_out_renewal(self, session: _UrlSession) -> None:
         """Fail the replayed `initialize` if it is still pending."""
-        if link.open.pop(_REPEATED_ID) is not None:
-            error = fault_error(_REPEATED_ID, TransportFault.REFUSED, "the server does not begin a session")
-            self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))
+        if session.open_requests.pop(_REINITIALIZE_ID) is not None:
+            error = build_fault_error(_REINITIALIZE_ID, TransportFault.REFUSED, "the server does not begin a session")
+            self._incoming.put_nowait(_IncomingItem(session, SessionMessage(JSONRPCError.model_validate(error))))
 
-    async def _begin(self, answer: JSONRPCResponse | JSONRPCError) -> list[Any]:
+    async def _complete_renewal(self, response: JSONRPCResponse | JSONRPCError) -> list[Any]:
         """Handle the replayed `initialize`'s response: flush the queue on success, or return errors for it."""
-        if isinstance(answer, JSONRPCError):
-            waiting = self._waiting
-            self._waiting = []
-            self._repeated.clear()
-            return [_not_sent(message, answer) for message in waiting if isinstance(message, JSONRPCRequest)]
-        self._learn(answer.result)
-        self._is_greeted = True
-        await self._send(jsonrpc_message_adapter.validate_python(_READY))
-        while self._waiting:
-            await self._send(self._waiting.pop(0))
+        if isinstance(response, JSONRPCError):
+            queued = self._queued_messages
+            self._queued_messages = []
+            self._retried_ids.clear()
+            return [
+                _build_not_sent_error(message, response) for message in queued if isinstance(message, JSONRPCRequest)
+            ]
+        self._record_header_inputs(response.result)
+        self._is_session_valid = True
+        await self._send(jsonrpc_message_adapter.validate_python(_INITIALIZED_NOTIFICATION))
+        while self._queued_messages:
+            await self._send(self._queued_messages.pop(0))
         return []
 
-    def _leave_former(self) -> None:
-        for link in [former for former in self._links[:-1] if not former.open]:
-            self._links.remove(link)
-            self._leaving.spawn(link.leave())
+    def _close_drained_sessions(self) -> None:
+        for session in [old_session for old_session in self._sessions[:-1] if not old_session.open_requests]:
+            self._sessions.remove(session)
+            self._close_tasks.spawn(session.close())
 
-    def end_input(self) -> None:
+    def close_input(self) -> None:
         """Make `lines` stop once all requests have completed."""
-        self._input_has_ended = True
+        self._is_input_closed = True
         if not self._has_open_requests:
-            self._incoming.put_nowait(_Incoming(None, None))
+            self._incoming.put_nowait(_IncomingItem(None, None))
 
     async def close(self) -> None:
         """Stop `lines` and close all sessions."""
-        self._incoming.put_nowait(_Incoming(None, None))
-        await asyncio.gather(*(link.leave() for link in self._links), *self._leaving)
+        self._incoming.put_nowait(_IncomingItem(None, None))
+        await asyncio.gather(*(session.close() for session in self._sessions), *self._close_tasks)
 
 
-def url_server_of(
+def create_url_server(
     config: ServerConfig,
     headers: Mapping[str, str],
-    secret: str | None,
+    client_secret: str | None,
     user: str,
-    passed: Passed | None,
+    forwarded_token: ForwardedToken | None,
     *,
-    names_requests: bool,
+    tag_log_messages: bool,
 ) -> UrlServer:
     """Create a `UrlServer` with one client's credentials. Raises EpochfenceError."""
     assert config.url is not None, "the config was checked"
-    token: Token = passed
-    if user and passed is None:
-        token = (login_of(config), auth_of(config, secret))
-    return UrlServer(config.url, headers, user=user, token=token, names_requests=names_requests)
+    token: TokenSource = forwarded_token
+    if user and forwarded_token is None:
+        token = (get_stored_login(config), create_user_auth(config, client_secret))
+    return UrlServer(config.url, headers, user=user, token=token, tag_log_messages=tag_log_messages)
 
 
-def _begins_a_session(message: Any) -> TypeGuard[JSONRPCRequest]:
+def _is_initialize(message: Any) -> TypeGuard[JSONRPCRequest]:
     """Return whether a message starts a session. In MCP 2026-07-28, `initialize` is just an unknown method."""
-    is_named = isinstance(message, JSONRPCRequest) and message.method == "initialize"
-    return is_named and VERSION_KEY not in object_in(message.params or {}, "_meta")
+    has_initialize_method = isinstance(message, JSONRPCRequest) and message.method == "initialize"
+    return has_initialize_method and VERSION_KEY not in get_object(message.params or {}, "_meta")
 
 
-def _lacks_headers(request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> bool:
+def _is_header_mismatch(request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> bool:
     """Return whether a tool call was rejected because its `Mcp-Param-*` headers do not match its arguments."""
-    return request.method == "tools/call" and isinstance(answer, JSONRPCError) and answer.error.code == HEADER_MISMATCH
+    return (
+        request.method == "tools/call" and isinstance(response, JSONRPCError) and response.error.code == HEADER_MISMATCH
+    )
 
 
-def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
+def _build_not_sent_error(request: JSONRPCRequest, renewal_error: JSONRPCError) -> RpcMessage:
     """Build the error for a queued request that was not sent because session renewal failed."""
-    error = refusal.model_dump(mode="json", exclude_unset=True)
-    if messages.fault_of(error) is TransportFault.SIGN_IN:
+    error = renewal_error.model_dump(mode="json", exclude_unset=True)
+    if messages.get_transport_fault(error) is TransportFault.SIGN_IN:
         return {**error, "id": request.id}
-    return fault_error(request.id, TransportFault.REFUSED, refusal.error.message, refusal.error.code)
+    return build_fault_error(request.id, TransportFault.REFUSED, renewal_error.error.message, renewal_error.error.code)
 
 
-def _line_of(message: Any) -> bytes:
+def _encode_line(message: Any) -> bytes:
     """Serialize a message, replacing an oversized response with a LOST transport fault."""
     if isinstance(message, dict):
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
     if len(line) > messages.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
-        return to_line(fault_error(message.id, TransportFault.LOST, too_long("the answer of the server")))
+        return to_line(
+            build_fault_error(message.id, TransportFault.LOST, format_size_error("the answer of the server"))
+        )
     return line
