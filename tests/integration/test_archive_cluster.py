@@ -142,7 +142,7 @@ def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(sandbox)
     with pytest.raises(KeyboardInterrupt):
         archiver(sandbox, 90).run(wall_clock_ms(), stop)
     done = archiver(sandbox, 50).run(wall_clock_ms())
-    assert (done.held_by, len(done.segments)) == ([sandbox.call_id_in(0, "owed")], 1)
+    assert (done.blocked_by, len(done.segments)) == ([sandbox.call_id_in(0, "owed")], 1)
     found = records_of(ClusterSource(sandbox.settings, sandbox.bootstrap))
     assert [any(b"third" in one.key for one in found["results", number]) for number in (0, 1)] == [True, False]
 
@@ -151,7 +151,7 @@ def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(sandbox)
     for _ in range(2):
         with_planner(sandbox, lambda log, planner: newest(log, "key/none"))
         later._older_than_ms = 0
-        assert later.run(wall_clock_ms()).decisions
+        assert later.run(wall_clock_ms()).decision_count
     proof = prove(open_cluster(sandbox.settings), at_rest=False)
     assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], 29)
 
@@ -167,7 +167,7 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(sandbox
         log.now_ms += 70 * DAY_MS
         log.calls([f"young-{number}" for number in range(8)])
     move_and_start(sandbox)
-    assert archiver(sandbox, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
+    assert archiver(sandbox, 50).run(wall_clock_ms()).blocked_by[0] == "rollback/1"
     found = records_of(ClusterSource(sandbox.settings, sandbox.bootstrap))
     calls = [record.key for number in range(4) for record in found["tool-calls", number]]
     state = "--state", str(sandbox.directory / "published.db")
@@ -204,7 +204,7 @@ def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(sandbox)
 
     planned = archiver(sandbox, 14).plan(wall_clock_ms())
     done = archiver(sandbox, 14).run(wall_clock_ms())
-    assert (planned.held_by, planned.decisions) == (done.held_by, done.decisions) == ([], 29)
+    assert (planned.blocked_by, planned.decision_count) == (done.blocked_by, done.decision_count) == ([], 29)
     sandbox.stop_all()
     before = kept_until(sandbox)
     rebuild_tables(sandbox)
@@ -225,7 +225,7 @@ def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(sandbox)
     report = asyncio.run(resume_and_roll_back())
     assert not seats
     assert report.complete_since.timestamp() * 1000 > wall_clock_ms() - DAY_MS
-    assert archiver(sandbox, 14).run(wall_clock_ms()).held_by == []
+    assert archiver(sandbox, 14).run(wall_clock_ms()).blocked_by == []
     assert prove(open_cluster(sandbox.settings), at_rest=False).findings == []
 
 
@@ -235,7 +235,7 @@ def test_a_conversation_that_was_used_within_the_age_keeps_all_its_entries(sandb
             log.now_ms += days * DAY_MS
             log.send(log.entry("conversation/trip", body, keep_ms=30 * DAY_MS))
     move_and_start(sandbox)
-    assert archiver(sandbox, 14).run(wall_clock_ms()).held_by == ["~ledger/conversation/trip"]
+    assert archiver(sandbox, 14).run(wall_clock_ms()).blocked_by == ["~ledger/conversation/trip"]
     assert with_planner(sandbox, lambda log, planner: newest(log, "conversation/trip")) == [b"second"]
 
 
@@ -246,5 +246,5 @@ def test_an_idle_conversation_with_an_open_call_keeps_its_entries(sandbox):
         log.send(log.entry("conversation/trip", request, keep_ms=30 * DAY_MS))
         give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
     move_and_start(sandbox)
-    assert sorted(archiver(sandbox, 14).run(wall_clock_ms()).held_by) == ["owed", "~ledger/conversation/trip"]
+    assert sorted(archiver(sandbox, 14).run(wall_clock_ms()).blocked_by) == ["owed", "~ledger/conversation/trip"]
     assert with_planner(sandbox, lambda log, planner: newest(log, "conversation/trip")) == [request]

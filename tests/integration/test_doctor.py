@@ -14,7 +14,7 @@ from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind
-from epochfence.operations.doctor_waiting_calls import examine_waiting_calls
+from epochfence.operations.doctor_waiting_calls import check_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
@@ -148,14 +148,14 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(sandbox: Sandbox) ->
     def looked(after_ms: int) -> list[Diagnosis]:
         settings = load_settings(topic_prefix=sandbox.prefix)
         now_ms = wall_clock_ms() + after_ms
-        return list(examine_waiting_calls(settings, sandbox.bootstrap, now_ms))
+        return list(check_waiting_calls(settings, sandbox.bootstrap, now_ms))
 
     # The table has it a moment after the decisions.
-    until(lambda: [finding.sentence[:8] for finding in looked(61_000)] == ["2 calls "], "two wait")
+    until(lambda: [finding.message[:8] for finding in looked(61_000)] == ["2 calls "], "two wait")
     assert looked(0) == []
     (finding,) = looked(61_000)
-    assert (finding.kind, finding.about) == (DiagnosisKind.WAITING_CALLS, f"{sandbox.prefix}epoch-table")
-    assert finding.sentence.startswith("2 calls have been waiting for an undo for more than 60 s. The oldest is ")
+    assert (finding.kind, finding.subject) == (DiagnosisKind.WAITING_CALLS, f"{sandbox.prefix}epoch-table")
+    assert finding.message.startswith("2 calls have been waiting for an undo for more than 60 s. The oldest is ")
     assert processor.stop() == 0
 
 
@@ -182,11 +182,11 @@ def test_an_effect_flagged_under_rules_1_is_reported_if_its_success_came_after_t
     sandbox.wait_decided(9, processor)
     assert processor.stop() == 0  # now the table is whole
     settings, now_ms = load_settings(topic_prefix=sandbox.prefix), wall_clock_ms()
-    found = list(examine_waiting_calls(settings, sandbox.bootstrap, now_ms))
+    found = list(check_waiting_calls(settings, sandbox.bootstrap, now_ms))
     assert [finding.kind for finding in found] == [DiagnosisKind.MAY_STAND, DiagnosisKind.NOT_FINAL]
-    assert found[0].sentence.startswith("1 call of reserve has an effect that may still stand. One of them was decided")
-    assert "resolve" not in found[0].sentence
-    assert "after the OK of the compensator said of late" in found[1].sentence
+    assert found[0].message.startswith("1 call of reserve has an effect that may still stand. One of them was decided")
+    assert "resolve" not in found[0].message
+    assert "after the OK of the compensator said of late" in found[1].message
 
 
 def test_a_partition_that_stands_still_and_one_that_is_halted(sandbox: Sandbox) -> None:

@@ -80,7 +80,7 @@ def test_a_repair_fails_while_its_partitions_are_on_their_way(sandbox, settings,
     found = []
     monkeypatch.setattr(repair, "Consumer", late_consumer(sandbox, found, fails=True))
     with pytest.raises(ClusterError, match="before the first poll"):
-        repair.Repairer(settings, sandbox.bootstrap).repair(None, print)
+        repair.ClusterRepairer(settings, sandbox.bootstrap).repair(None, print)
     assert found == [0]
     assert members(sandbox, sandbox.prefix + "processor") == []
 

@@ -11,7 +11,7 @@ from epochfence.engine.process import temporary_processor
 from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.acls_by_role import TOPIC, Acl
 from epochfence.log.kafka.topic_setup import load_topic_specs
-from epochfence.operations.acls import apply_grants, grants_of, principals_of
+from epochfence.operations.acls import apply_grants, build_grants, parse_principals
 from tests.integration.test_topics import Topics
 from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import FETCH, Fault, Proxy, Trap
@@ -98,7 +98,7 @@ def test_after_fix_config_every_broker_has_the_new_setting(topics):
 
 def test_rights_that_were_just_given_are_not_given_again(topics):
     def scene(number):
-        grants = grants_of(principals_of(("planner",), ()), f"{topics.prefix}{number}.")
+        grants = build_grants(parse_principals(("planner",), ()), f"{topics.prefix}{number}.")
         assert apply_grants(topics.admin, grants) == list(grants)
         return apply_grants(topics.admin, grants) == []
 

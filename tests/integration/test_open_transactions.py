@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.operations.doctor import examine
+from epochfence.operations.doctor import run_checks
 from epochfence.operations.doctor_findings import DiagnosisKind
 from epochfence.settings import load_settings
 from tests.support.independent.codec import Codec
@@ -51,16 +51,16 @@ def test_a_timely_result_commits_after_the_watchdog_and_a_crash_and_the_producer
     sandbox.send(builders.call(call_id="other", timeout_ms=600_000, occurred_at_ms=2**50))
     sandbox.wait_decided(2, processor)
 
-    findings = examine(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap).findings
+    findings = run_checks(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap).findings
     until(lambda: bool(samples(port).get("epochfence_open_transaction_seconds")), "the metric names the producer")
     ((partition, producer_id, topic, transactional_id),) = samples(port)["epochfence_open_transaction_seconds"]
     assert (topic, partition, transactional_id) == (sandbox.prefix + "results", "0", sandbox.prefix + "mailer")
     line = next(line for line in processor.stderr.read_text().splitlines() if "blocks an input" in line)
     assert json.loads(line).items() >= {"topic": topic, "partition": 0, "producer_id": producer_id}.items()
     (finding,) = [one for one in findings if one.kind in (DiagnosisKind.OPEN_TRANSACTION, DiagnosisKind.STANDSTILL)]
-    assert finding.about == f"{topic}[0]"
-    assert f"producer {producer_id} (transactional id {transactional_id})" in finding.sentence
-    assert f"{sandbox.prefix}timeouts[0]" in finding.sentence
+    assert finding.subject == f"{topic}[0]"
+    assert f"producer {producer_id} (transactional id {transactional_id})" in finding.message
+    assert f"{sandbox.prefix}timeouts[0]" in finding.message
 
     processor.kill()
     sandbox.send(builders.call(call_id="after the crash", timeout_ms=600_000, occurred_at_ms=2**50))

@@ -255,7 +255,7 @@ def test_a_repair_that_has_joined_again_beside_a_processor_writes_nothing(sandbo
     monkeypatch.setattr(repair_module, "Consumer", Overtaken)
     settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
     with pytest.raises(FencedError, match="lost its place in the group"):
-        repair_module.Repairer(settings, sandbox.bootstrap).repair(None, print)
+        repair_module.ClusterRepairer(settings, sandbox.bootstrap).repair(None, print)
     assert len(sandbox.read("decisions")[1]) == 3
 
 

@@ -385,7 +385,7 @@ async def open_a_fence(connection: Any) -> None:
 
 def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
     with TemporaryDirectory() as folder:
-        options = PublisherOptions(state_folder=Path(folder), follow=False, decisions=decisions)
+        options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions)
         publish(settings, find_cluster(settings), options, lambda: False)
 
 

@@ -103,7 +103,7 @@ def test_a_year_loses_no_call_and_repeats_none(cluster, prefix, tmp_path):
         processor.start()
         processor.wait_ready()
         archiver = ClusterArchiver(settings, cluster.bootstrap_servers, tmp_path / "on Kafka", REMEMBERED_DAYS * DAY_MS)
-        assert archiver.run(log.now_ms).decisions > 2 * EACH_DAY * (MOVE - REMEMBERED_DAYS - 1)
+        assert archiver.run(log.now_ms).decision_count > 2 * EACH_DAY * (MOVE - REMEMBERED_DAYS - 1)
         assert len(asyncio.run(repeat(f"{MOVE - 80}/1")).payload) == 3_000
     moved = open_cluster(settings)
     proof = prove(moved, at_rest=False)

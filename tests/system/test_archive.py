@@ -80,7 +80,7 @@ def test_programs_go_on_while_the_command_archives(path, tmp_path):
 
 def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, monkeypatch):
     monkeypatch.setattr(archive_folder, "SEGMENT_DECISIONS", 6)
-    monkeypatch.setattr(archive_file, "_DROP_DECISIONS", 2)
+    monkeypatch.setattr(archive_file, "_DELETE_BATCH_SIZE", 2)
     with FastLog(path, 100) as log:
         for day in range(8):
             log.calls([f"{day}/{number}" for number in range(6)], 900, 900)
@@ -169,7 +169,7 @@ def test_an_archive_stops_before_what_open_work_needs(path, tmp_path, kind, rete
             name = f"{kind}/outer@{log.send(log.tool_call('outer'))[0].incarnation}"
             log.send(log.entry(name, b"{}", keep_ms=30 * DAY_MS))
         log.now_ms += 10 * DAY_MS
-        assert log.archive(tmp_path / "archive", 4).held_by == [waiting]
+        assert log.archive(tmp_path / "archive", 4).blocked_by == [waiting]
         with LogFile(path) as file:
             calls = {
                 row[2] for n in range(4) for row in file.read_rows("tool-calls", n, 0, file.end_offset("tool-calls", n))
@@ -188,7 +188,7 @@ def test_a_closed_call_that_needs_a_person_stays(path, tmp_path):
         log.send(Compensation(**undone, **more, occurred_at_ms=log.now_ms))
         log.send(log.result(opened))
         log.now_ms += 50 * DAY_MS
-        assert log.archive(tmp_path / "archive", 5).held_by == ["reported"]
+        assert log.archive(tmp_path / "archive", 5).blocked_by == ["reported"]
         assert (is_remembered(log, "earlier"), is_remembered(log, "reported")) == (False, True)
 
 
@@ -196,7 +196,7 @@ def test_a_retention_that_was_set_holds(path, tmp_path):
     with FastLog(path, 100, Parameters(60 * DAY_MS)) as log:
         log.calls(["payment"])
         log.now_ms += 50 * DAY_MS
-        assert log.archive(tmp_path / "archive", 5).decisions == 0
+        assert log.archive(tmp_path / "archive", 5).decision_count == 0
         assert log.send(log.tool_call("payment", b""))[0].verdict is Verdict.REJECT
 
 
@@ -205,7 +205,7 @@ def test_a_step_of_the_clock_archives_nothing(path, tmp_path):
         log.calls(["payment"])
         log.now_ms += 50 * DAY_MS
         log.ahead_ms += 50 * DAY_MS
-        assert log.archive(tmp_path / "archive", 5).decisions == 0
+        assert log.archive(tmp_path / "archive", 5).decision_count == 0
         log.calls(["after the step"])  # its closing time is before the step
         log.now_ms += DAY_MS
         log.archive(tmp_path / "archive", 5)
@@ -300,7 +300,7 @@ def test_a_full_disk_deletes_nothing_and_leaves_nothing(path, tmp_path, monkeypa
             patch.setattr(export_files.ContainerWriter, "finish", full)
             log.archive(tmp_path / "archive", 5)
         assert list((tmp_path / "archive").iterdir()) == []
-        assert log.archive(tmp_path / "archive", 5).decisions == 2 * len(OLD)
+        assert log.archive(tmp_path / "archive", 5).decision_count == 2 * len(OLD)
 
 
 @pytest.mark.parametrize(("days", "warns"), [(2, True), (7, False)])
@@ -342,7 +342,7 @@ def test_a_call_directly_after_a_restart_does_not_hold_earlier_calls_back(path, 
         log.now_ms += DAY_MS
         log.calls(["a day later"])
         done = log.archive(tmp_path / "archive", 5)
-        assert (done.decisions, done.delayed) == (24, 0)
+        assert (done.decision_count, done.unexpired_count) == (24, 0)
         assert (is_remembered(log, "first/0"), is_remembered(log, "second/0")) == (False, True)
 
 

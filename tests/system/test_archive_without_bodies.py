@@ -154,7 +154,7 @@ def test_a_sender_cannot_hide_its_call_from_the_verification(path):
 
 
 def test_a_long_reader_is_reported_and_not_passed_over(path, tmp_path, monkeypatch):
-    monkeypatch.setattr(archive_file, "_READERS_S", 0.0)
+    monkeypatch.setattr(archive_file, "_READER_TIMEOUT_S", 0.0)
     with FastLog(path, 100) as log:
         personal_calls(log, "old")
         log.now_ms += 95 * DAY_MS

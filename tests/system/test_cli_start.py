@@ -168,7 +168,7 @@ def test_a_user_id_without_a_name_is_no_error(monkeypatch: pytest.MonkeyPatch) -
     for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", nobody)
-    assert resolving.user_name() == f"with the user id {os.getuid()}"
+    assert resolving.get_user_name() == f"with the user id {os.getuid()}"
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file import packs, records
 from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.operations.compaction import alone_with, compact
+from epochfence.operations.compaction import compact, exclusive_access
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
@@ -130,7 +130,7 @@ def test_a_damaged_pack_is_an_error(path):
 def test_compact_refuses_a_log_in_use_and_creates_none(path):
     with pytest.raises(UsageError, match="there is no log"):
         compact(path)
-    with FastLog(path), alone_with(path), pytest.raises(UsageError, match="end the programs"):
+    with FastLog(path), exclusive_access(path), pytest.raises(UsageError, match="end the programs"):
         compact(path)
 
 

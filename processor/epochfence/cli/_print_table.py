@@ -25,7 +25,7 @@ from epochfence.cli._lines import (
 )
 from epochfence.cli._streams import notify
 from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
-from epochfence.operations.table_listing import Undos, outcome_of
+from epochfence.operations.table_listing import UndoStates, get_outcome
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.text.printable import printable
@@ -43,13 +43,13 @@ _ID_SAMPLE_SIZE = 100
 """How many call ids to measure when sizing the id column."""
 
 
-def encode_call_json(call: LocatedCall, undos: Undos | None = None) -> bytes:
+def encode_call_json(call: LocatedCall, undos: UndoStates | None = None) -> bytes:
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
-    values["outcome"] = outcome_of(call.record, undos)
+    values["outcome"] = get_outcome(call.record, undos)
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
 
 
-def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: Undos) -> None:
+def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: UndoStates) -> None:
     """Print one line per selected call. Text output also has a header, and totals that include unselected calls."""
     status_counts: Counter[StatusKey] = Counter()
     positions: list[str] = []
@@ -109,9 +109,9 @@ def build_header() -> list[Cell]:
     ]
 
 
-def build_call_row(call: LocatedCall, undos: Undos | None = None) -> list[Cell]:
+def build_call_row(call: LocatedCall, undos: UndoStates | None = None) -> list[Cell]:
     record = call.record
-    state = outcome_of(record, undos)
+    state = get_outcome(record, undos)
     return [
         Cell(str(call.partition), _PARTITION_WIDTH, align_right=True),
         Cell(str(record.seq), _SEQ_WIDTH, align_right=True),
@@ -147,9 +147,9 @@ _BODY_FIELDS = frozenset({"arguments", "evidence"})
 _LABEL_WIDTH = 22
 
 
-def print_call(printer: LinePrinter, call: LocatedCall, undos: Undos) -> None:
+def print_call(printer: LinePrinter, call: LocatedCall, undos: UndoStates) -> None:
     """Print a call's record, one field per line."""
-    state = outcome_of(call.record, undos)
+    state = get_outcome(call.record, undos)
     printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))
     printer.print_row(_build_field_row("partition", str(call.partition)))
     values = to_json(call.record)

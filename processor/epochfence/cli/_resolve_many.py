@@ -28,8 +28,8 @@ from epochfence.console.groups import group_escalated
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.operations.call_names import find_unknown_names
-from epochfence.operations.call_selection import CallFilter, EscalatedCall, Selection, select_calls
-from epochfence.operations.resolving import Resolution, ResolvedCalls, Resolver, require_one_tool, user_name
+from epochfence.operations.call_selection import CallFilter, CallSelection, EscalatedCall, select_calls
+from epochfence.operations.resolving import BulkResolveResult, ResolveAction, Resolver, get_user_name, require_one_tool
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
@@ -45,17 +45,17 @@ _MAX_SHOWN_ROWS = 50
 _MAX_SHOWN_IDS = 20
 _PROGRESS_INTERVAL_S = 2.0
 _APPLY_DESCRIPTIONS = {
-    Resolution.UNDO_AGAIN: "retries their undos",
-    Resolution.DONE: "records that none of them has an effect any more",
-    Resolution.KEEP: "records that their effects stay",
+    ResolveAction.UNDO_AGAIN: "retries their undos",
+    ResolveAction.DONE: "records that none of them has an effect any more",
+    ResolveAction.KEEP: "records that their effects stay",
 }
-_RESOLUTION_FLAGS = {Resolution.UNDO_AGAIN: "", Resolution.DONE: "--done", Resolution.KEEP: "--keep"}
+_RESOLUTION_FLAGS = {ResolveAction.UNDO_AGAIN: "", ResolveAction.DONE: "--done", ResolveAction.KEEP: "--keep"}
 
 
 class ResolveRequest(NamedTuple):
     """The requested resolution, with the output and log options of the command line."""
 
-    resolution: Resolution
+    resolution: ResolveAction
     note: str
     as_json: bool
     bootstrap_servers: str | None
@@ -69,8 +69,8 @@ async def resolve_many(
     """Resolve the escalated calls that match the filter and review token. Without `apply`, only list them."""
     log_args = request.bootstrap_servers, request.prefix
     async with connect(settings) as connection:
-        operator = Operator(connection, f"operator {user_name()}")
-        time_window = call_filter.within
+        operator = Operator(connection, f"operator {get_user_name()}")
+        time_window = call_filter.time_range
         unresolved = await operator.standing(
             tool=call_filter.tool, since_ms=time_window.since_ms, until_ms=time_window.until_ms
         )
@@ -79,7 +79,7 @@ async def resolve_many(
         selection = select_calls(open_live_log(*log_args), unresolved, call_filter, review_token)
         records = [call.record for call in selection.calls]
         tools_without_undo = set[str]()
-        if request.resolution is Resolution.UNDO_AGAIN:
+        if request.resolution is ResolveAction.UNDO_AGAIN:
             tools_without_undo = _find_tools_without_undo(selection.calls)
         unknown_ids = await find_unknown_names(connection, selection.unmatched_ids)
         selection = selection._replace(unmatched_ids=sorted(set(selection.unmatched_ids) - set(unknown_ids)))
@@ -96,7 +96,7 @@ async def resolve_many(
             resolved = await _apply_resolution(operator, request, records, tools_without_undo, dry_run_command)
             _warn_of_unknown_ids(unknown_ids)
             calls_without_undo = sum(call.tool in tools_without_undo for call in records)
-            _report_totals(resolved, request.resolution.goal, tools_without_undo, calls_without_undo)
+            _report_totals(resolved, request.resolution.final_state, tools_without_undo, calls_without_undo)
     if unknown_ids:
         raise typer.Exit(1)
 
@@ -107,10 +107,10 @@ async def _apply_resolution(
     records: Sequence[CallRecord],
     tools_without_undo: set[str],
     dry_run_command: str,
-) -> ResolvedCalls:
+) -> BulkResolveResult:
     """Resolve the calls and print each outcome. Requests run concurrently, so Ctrl-C leaves some outcomes unknown."""
     printer = LinePrinter()
-    target_state = request.resolution.goal
+    target_state = request.resolution.final_state
     state_counts = Counter[State | None]()
 
     def print_outcome(committed: CommittedDecision) -> None:
@@ -160,7 +160,9 @@ def _format_ids(ids: Sequence[str]) -> str:
 
 def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
     """Judge each tool by its newest call, since an undo may have been added after the older ones."""
-    newest_by_tool = {call.record.tool: call.story for call in sorted(calls, key=lambda call: call.record.opened_at_ms)}
+    newest_by_tool = {
+        call.record.tool: call.summary for call in sorted(calls, key=lambda call: call.record.opened_at_ms)
+    }
     return {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
 
 
@@ -177,42 +179,40 @@ def _create_progress_printer(total: int) -> Callable[[int], None]:
     return print_progress
 
 
-def _explain_omissions(selection: Selection) -> Iterator[str]:
-    if selection.being_undone:
+def _explain_omissions(selection: CallSelection) -> Iterator[str]:
+    if selection.undoing_count:
         yield (
-            f"left out, because the undo is still under way: {selection.being_undone:,}. "
+            f"left out, because the undo is still under way: {selection.undoing_count:,}. "
             "`epochfence audit find --outcome being-undone` lists such calls"
         )
     if selection.unmatched_ids:
         yield f"left out, because not escalated or excluded by another option: {_format_ids(selection.unmatched_ids)}"
-    if selection.unreviewed:
-        yield f"left out, because escalated or changed after the review: {selection.unreviewed:,}. Repeat the dry run"
-    if selection.missing:
+    if selection.unreviewed_count:
+        yield f"left out, because escalated or changed after the review: {selection.unreviewed_count:,}. Repeat the dry run"
+    if selection.missing_count:
         yield (
-            f"reviewed, but closed or changed since: {selection.missing:,}. "
+            f"reviewed, but closed or changed since: {selection.missing_count:,}. "
             "`epochfence audit find` shows who has closed a call"
         )
 
 
 def _report_totals(
-    resolved: ResolvedCalls, target_state: State, tools_without_undo: set[str], calls_without_undo: int
+    resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
 ) -> None:
     """Report how many calls reached the target state. If any did not, explain why and exit with 1."""
-    notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {target_state}")
+    notify(f"{resolved.closed:,} of {resolved.selected:,} calls are {target_state}")
     if resolved.flagged:
         notify(format_manual_undo_advice(resolved.flagged))
-    if resolved.waiting and tools_without_undo:
+    if resolved.pending and tools_without_undo:
         notify(_format_no_undo_advice(tools_without_undo))
-    if resolved.waiting > calls_without_undo:
+    if resolved.pending > calls_without_undo:
         notify(
-            f"{resolved.waiting:,} are not {target_state} yet: check that their agent or compensator is running. "
+            f"{resolved.pending:,} are not {target_state} yet: check that their agent or compensator is running. "
             "`epochfence audit find --unresolved` shows whether the undos fail"
         )
-    if resolved.refusals:
-        raise EpochfenceError(
-            f"{len(resolved.refusals):,} calls could not be resolved. The first: {resolved.refusals[0]}"
-        )
-    if resolved.closed < resolved.chosen:
+    if resolved.errors:
+        raise EpochfenceError(f"{len(resolved.errors):,} calls could not be resolved. The first: {resolved.errors[0]}")
+    if resolved.closed < resolved.selected:
         raise typer.Exit(1)
 
 
@@ -231,8 +231,8 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
     values = {
         "--cause": call_filter.cause,
         "--ids": request.ids_file,
-        "--since": call_filter.within.since_ms,
-        "--until": call_filter.within.until_ms,
+        "--since": call_filter.time_range.since_ms,
+        "--until": call_filter.time_range.until_ms,
         "--reviewed": review_token,
         "--note": request.note or None,
     }
@@ -247,7 +247,7 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
 
 
 def _print_dry_run(
-    selection: Selection, request: ResolveRequest, tools_without_undo: set[str], command: str, empty_message: str
+    selection: CallSelection, request: ResolveRequest, tools_without_undo: set[str], command: str, empty_message: str
 ) -> None:
     """Print the selected calls, omissions and apply command. With --json, only the calls go to standard output."""
     printer = LinePrinter()
@@ -264,7 +264,7 @@ def _print_dry_run(
         print_message(line)
     if not any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls):
         return
-    if request.resolution is Resolution.UNDO_AGAIN:
+    if request.resolution is ResolveAction.UNDO_AGAIN:
         print_message("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
     print_message(
         f"nothing was changed. This command {_APPLY_DESCRIPTIONS[request.resolution]}, and touches no other call:"
@@ -276,7 +276,7 @@ def _print_dry_run(
 
 
 def _print_calls(
-    printer: LinePrinter, calls: list[EscalatedCall], resolution: Resolution, tools_without_undo: set[str]
+    printer: LinePrinter, calls: list[EscalatedCall], resolution: ResolveAction, tools_without_undo: set[str]
 ) -> None:
     printer.print_text(format_outstanding_effects(Counter(call.record.tool for call in calls)))
     printer.fit_id_column(call.record.call_id for call in calls[:_MAX_SHOWN_ROWS])
@@ -285,7 +285,7 @@ def _print_calls(
         printer.print_row(build_call_row(LocatedCall(call.partition, call.record)))
     if len(calls) > _MAX_SHOWN_ROWS:
         printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
-    for group in group_escalated([call.story for call in calls])[:_MAX_SHOWN_ROWS]:
+    for group in group_escalated([call.summary for call in calls])[:_MAX_SHOWN_ROWS]:
         options = f"{tool_option(group.tool)} --cause {group.key}"
         printer.print_text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
     flagged = sum(not call.record.may_stand for call in calls)
@@ -293,8 +293,8 @@ def _print_calls(
         printer.print_text(format_manual_undo_advice(flagged))
     if tools_without_undo:
         printer.print_text(_format_no_undo_advice(tools_without_undo))
-    if resolution is Resolution.DONE:
-        for line in _describe_effects([call.story for call in calls]):
+    if resolution is ResolveAction.DONE:
+        for line in _describe_effects([call.summary for call in calls]):
             printer.print_text(line)
 
 

@@ -20,8 +20,8 @@ from epochfence.log.choice import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.archive_cluster import ClusterArchiver
-from epochfence.operations.archive_file import FileArchiver, orders_to_processor
-from epochfence.operations.archive_folder import Archived
+from epochfence.operations.archive_file import FileArchiver, make_command_sender
+from epochfence.operations.archive_folder import ArchiveResult
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
@@ -89,7 +89,7 @@ def archive(
             path = resolve_log_path(address)
             file_archiver = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
             stack.enter_context(closing(file_archiver))
-            send_command = orders_to_processor(path, settings, file_archiver.parameters())
+            send_command = make_command_sender(path, settings, file_archiver.read_parameters())
             result = (
                 file_archiver.run(send_command, now_ms, progress, without_bodies=without_bodies)
                 if apply
@@ -103,19 +103,24 @@ def archive(
                 else cluster_archiver.plan(now_ms)
             )
         for open_journal in journals:
-            open_journal.erase_bodies(result.before_ms)
+            open_journal.erase_bodies(result.cutoff_ms)
     lines = [*_format_summary(result, directory, is_applied=apply, without_bodies=without_bodies)]
     for line in (
         *lines,
         *_explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file_address(address)),
     ):
         typer.echo(printable(line))
-    is_partial = result.held_by or result.delayed or result.clock_step_ms > _HOUR_MS or (without_bodies and result.kept)
+    is_partial = (
+        result.blocked_by
+        or result.unexpired_count
+        or result.clock_jump_ms > _HOUR_MS
+        or (without_bodies and result.open_call_ids)
+    )
     raise typer.Exit(code=1 if is_partial else 0)
 
 
-def _format_summary(result: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
-    description = f"{result.decisions:,} decisions and their events from before {format_timestamp(max(0, result.before_ms))} in {directory}"
+def _format_summary(result: ArchiveResult, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
+    description = f"{result.decision_count:,} decisions and their events from before {format_timestamp(max(0, result.cutoff_ms))} in {directory}"
     if is_applied:
         yield f"archived {description}"
     else:
@@ -127,35 +132,35 @@ def _format_summary(result: Archived, directory: Path, *, is_applied: bool, with
         yield f"the log had {result.size_bytes[0]:,} bytes, and has {result.size_bytes[1]:,}"
 
 
-def _explain_retained_calls(result: Archived, requested_cutoff_ms: int, *, is_file_log: bool) -> Iterator[str]:
+def _explain_retained_calls(result: ArchiveResult, requested_cutoff_ms: int, *, is_file_log: bool) -> Iterator[str]:
     """Yield the reasons why calls past the cutoff remain in the log, with remedies."""
-    if result.kept:
+    if result.open_call_ids:
         yield (
-            f"{len(result.kept):,} old calls stay with their bodies, because they are open or need a person, first "
-            f"{result.kept[0]!r}: `epochfence doctor` says what to do"
+            f"{len(result.open_call_ids):,} old calls stay with their bodies, because they are open or need a person, first "
+            f"{result.open_call_ids[0]!r}: `epochfence doctor` says what to do"
         )
-    if result.clock_step_ms > _HOUR_MS:
+    if result.clock_jump_ms > _HOUR_MS:
         yield (
-            f"later calls stay, because the clock is {result.clock_step_ms // _HOUR_MS:,} hours ahead of the log's "
+            f"later calls stay, because the clock is {result.clock_jump_ms // _HOUR_MS:,} hours ahead of the log's "
             "time: the machine was restarted, or its clock was set. If the clock is right, add --trust-clock, or run "
             "the command with --apply again after ten minutes"
         )
-    elif result.held_by and is_file_log:
+    elif result.blocked_by and is_file_log:
         yield (
-            f"later calls stay, because {len(result.held_by):,} old calls need a person or an undo, first "
-            f"{result.held_by[0]!r}: "
+            f"later calls stay, because {len(result.blocked_by):,} old calls need a person or an undo, first "
+            f"{result.blocked_by[0]!r}: "
             "`epochfence doctor` says what to do"
         )
-    elif result.held_by:
+    elif result.blocked_by:
         yield (
-            f"some old calls stay with their bodies, because the processor remembers {len(result.held_by):,} earlier "
-            f"calls or ledgers of their partitions, such as {result.held_by[0]!r}. These are open, need a person, are "
+            f"some old calls stay with their bodies, because the processor remembers {len(result.blocked_by):,} earlier "
+            f"calls or ledgers of their partitions, such as {result.blocked_by[0]!r}. These are open, need a person, are "
             "still in use, or are within retention_ms. `epochfence doctor` lists the calls that need a person"
         )
-    elif result.delayed:
+    elif result.unexpired_count:
         yield (
-            f"{result.delayed:,} old calls stay until a younger one is old enough. That call came within ten minutes "
+            f"{result.unexpired_count:,} old calls stay until a younger one is old enough. That call came within ten minutes "
             "after a restart of the machine or a jump of its clock, so the log has dated it like the old ones"
         )
-    elif result.before_ms < requested_cutoff_ms - _HOUR_MS:
+    elif result.cutoff_ms < requested_cutoff_ms - _HOUR_MS:
         yield "the time is earlier than --older-than, because retention_ms is longer, or two clocks differ"

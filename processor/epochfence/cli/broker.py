@@ -10,7 +10,7 @@ import typer
 from epochfence.broker import LocalBroker, RunningBroker, default_directory
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.acls_by_role import ROLES
-from epochfence.operations.acls import apply_grants, grants_of, principals_of
+from epochfence.operations.acls import apply_grants, build_grants, parse_principals
 from epochfence.settings import load_settings
 
 broker = typer.Typer(no_args_is_help=True, help="A single-node Apache Kafka for this machine.")
@@ -57,7 +57,9 @@ def start(
     )
     # Only a secure broker has a directory of client configs, and needs ACLs.
     if running.clients is not None:
-        apply_grants(local_broker.admin(), grants_of(principals_of(tuple(ROLES), ()), load_settings().topic_prefix))
+        apply_grants(
+            local_broker.admin(), build_grants(parse_principals(tuple(ROLES), ()), load_settings().topic_prefix)
+        )
     _print_status(running, as_json)
 
 

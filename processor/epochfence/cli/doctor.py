@@ -9,7 +9,7 @@ from epochfence.broker import find_log
 from epochfence.cli._lines import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
-from epochfence.operations.doctor import examine
+from epochfence.operations.doctor import run_checks
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable, printable_json
 
@@ -35,14 +35,14 @@ def doctor(
     Before the topics exist, it checks that the cluster meets the processor's requirements.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    report = examine(settings, find_log(settings), whole_file=whole_file)
+    report = run_checks(settings, find_log(settings), whole_file=whole_file)
     if as_json:
         typer.echo(printable_json(json.dumps(report.to_json())))
     else:
         printer = LinePrinter()
         for finding in report.findings:
             printer.print_text(printable(str(finding)))
-        if report.well:
+        if report.is_healthy:
             printer.print_text(f"found no problem at {report.bootstrap}")
-        notify(f"the hot path of this installation is {report.facts['hot_path']}")
-    raise typer.Exit(code=0 if report.well else 1)
+        notify(f"the hot path of this installation is {report.details['hot_path']}")
+    raise typer.Exit(code=0 if report.is_healthy else 1)

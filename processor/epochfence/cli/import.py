@@ -11,7 +11,7 @@ from epochfence.log.choice import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_cluster import ClusterImport
-from epochfence.operations.import_to_file import import_to_file, refuse_used_file
+from epochfence.operations.import_to_file import import_to_file, require_empty_log
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
 
@@ -42,16 +42,16 @@ def import_command(
     if not is_file_address(address):
         cluster_import = ClusterImport(settings, address)
     if cluster_import is None:
-        refuse_used_file(resolve_log_path(address))
+        require_empty_log(resolve_log_path(address))
     with show_progress() as progress:
         source = ImportSource(directory, settings.topic_prefix, progress)
         if cluster_import is None:
             import_to_file(source, resolve_log_path(address))
         else:
             cluster_import.run(source)
-    typer.echo(printable(f"imported {source.calls:,} calls into {address}. Do not use the old log again."))
-    if source.running_calls:
-        typer.echo(f"{source.running_calls:,} calls were running. The processor ends them, like overdue ones.")
+    typer.echo(printable(f"imported {source.call_count:,} calls into {address}. Do not use the old log again."))
+    if source.running_call_count:
+        typer.echo(f"{source.running_call_count:,} calls were running. The processor ends them, like overdue ones.")
     if cluster_import is not None:
         typer.echo("Start the processor, and wait until it is ready, before you start a client.")
         if source.manifest.registry_schemas:

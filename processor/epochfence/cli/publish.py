@@ -88,7 +88,7 @@ def publish(
         is_avro=record_format is RecordFormat.AVRO,
         with_answers=answers,
         state=state,
-        state_folder=state_dir,
+        state_directory=state_dir,
         follow=not once,
         metrics_address=metrics_address,
         outcomes=not no_outcomes,

@@ -9,7 +9,7 @@ from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import LogError
 from epochfence.log.file.paths import is_file_address, resolve_log_path
-from epochfence.operations.repair import Plan, Repairer
+from epochfence.operations.repair import ClusterRepairer, RepairPlan
 from epochfence.operations.repair_file import FileRepairer
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
@@ -41,25 +41,27 @@ def repair(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    repairer: Repairer | FileRepairer
+    repairer: ClusterRepairer | FileRepairer
     repairer = (
-        FileRepairer(settings, resolve_log_path(address)) if is_file_address(address) else Repairer(settings, address)
+        FileRepairer(settings, resolve_log_path(address))
+        if is_file_address(address)
+        else ClusterRepairer(settings, address)
     )
     if apply:
         _print_plans(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, applied=True)
         return
-    plans = repairer.plans(partition)
+    plans = repairer.build_plans(partition)
     _print_plans(plans, as_json, applied=False)
-    if any(plan.refusal is not None for plan in plans):
+    if any(plan.unrepairable_reason is not None for plan in plans):
         raise typer.Exit(code=LogError.exit_code)
-    raise typer.Exit(code=1 if any(plan.needed for plan in plans) else 0)
+    raise typer.Exit(code=1 if any(plan.is_needed for plan in plans) else 0)
 
 
-def _print_plans(plans: list[Plan], as_json: bool, *, applied: bool) -> None:
+def _print_plans(plans: list[RepairPlan], as_json: bool, *, applied: bool) -> None:
     for plan in plans:
         if as_json:
-            typer.echo(json.dumps({**plan.to_json(), "done": applied and plan.needed}))
+            typer.echo(json.dumps({**plan.to_json(), "done": applied and plan.is_needed}))
             continue
-        for line in plan.sentences():
-            prefix = "done: " if applied and plan.needed else ""
-            typer.echo(printable(f"partition {plan.number}: {prefix}{line}"))
+        for line in plan.describe():
+            prefix = "done: " if applied and plan.is_needed else ""
+            typer.echo(printable(f"partition {plan.partition}: {prefix}{line}"))

@@ -36,7 +36,7 @@ from epochfence.log.file.paths import resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.call_names import find_call_id
 from epochfence.operations.call_selection import CallFilter
-from epochfence.operations.resolving import Resolution, Resolver, explain_overtaking, user_name
+from epochfence.operations.resolving import ResolveAction, Resolver, describe_conflict, get_user_name
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import command
@@ -152,12 +152,12 @@ def _unquote(line: str) -> str:
     return line
 
 
-def _choose_resolution(*, done: bool, keep: bool) -> Resolution:
+def _choose_resolution(*, done: bool, keep: bool) -> ResolveAction:
     if keep:
-        return Resolution.KEEP
+        return ResolveAction.KEEP
     if done:
-        return Resolution.DONE
-    return Resolution.UNDO_AGAIN
+        return ResolveAction.DONE
+    return ResolveAction.UNDO_AGAIN
 
 
 async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str) -> None:
@@ -171,7 +171,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
         _print_decision(request.as_json, committed)
 
     async with connect(settings) as connection:
-        operator = Operator(connection, f"operator {user_name()}")
+        operator = Operator(connection, f"operator {get_user_name()}")
         resolver = Resolver(operator, resolution, request.note, on_decision)
         try:
             decision = await resolver.resolve(call_id)
@@ -183,12 +183,12 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
             call_id = found_id
             notify(f"this is the UUID of call {call_id}")
             decision = await resolver.resolve(call_id)
-        if not resolution.is_recorded_by(decision):
-            raise EpochfenceError(explain_overtaking(decision))
+        if not resolution.is_fulfilled_by(decision):
+            raise EpochfenceError(describe_conflict(decision))
         # Someone else's request resolved the call before this one was decided.
         if decision.seq < max(printed_seqs):
-            notify(explain_overtaking(decision))
-        if resolution is Resolution.UNDO_AGAIN:
+            notify(describe_conflict(decision))
+        if resolution is ResolveAction.UNDO_AGAIN:
             call = decision.tool or "", decision.call_id, decision.decided_at_ms
             tools_without_undo = fetch_tools_without_undo_for_calls([call], request.bootstrap_servers, request.prefix)
         if tools_without_undo:
@@ -198,7 +198,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
         LinePrinter().print_text(
             "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
         )
-    if resolution is Resolution.UNDO_AGAIN:
+    if resolution is ResolveAction.UNDO_AGAIN:
         _warn_of_pending_undo(
             call_id, tools_without_undo, format_current_options(request.bootstrap_servers, request.prefix)
         )

@@ -68,13 +68,13 @@ def table(
     configure_logs()
     printer = LinePrinter()
     if call_id is None:
-        standing_calls, undos = listing.survey()
+        standing_calls, undos = listing.scan_effects_and_undos()
         has_unrelated_filter = (status is not None or unsettled) and not standing
         if standing_calls and not as_json and not has_unrelated_filter:
             printer.print_text(_build_alert(standing_calls, bootstrap_servers, prefix))
-        print_table(printer, listing.partitions(table_filter, undos), as_json, undos)
+        print_table(printer, listing.read_partitions(table_filter, undos), as_json, undos)
         return
-    call, undos = listing.call(call_id)
+    call, undos = listing.read_call_with_undo(call_id)
     if call is None:
         raise EpochfenceError(
             f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table: it was never opened, or "

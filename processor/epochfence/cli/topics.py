@@ -18,13 +18,18 @@ from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics, compare_topics
 from epochfence.operations.acls import (
     apply_grants,
-    as_commands,
-    as_strimzi_users,
-    grants_of,
-    principals_of,
-    roles_named,
+    build_grants,
+    format_acl_commands,
+    format_strimzi_users,
+    parse_principals,
+    parse_roles,
 )
-from epochfence.operations.topic_files import as_kafka_topics, as_strimzi_topics, as_terraform, wanted_topics
+from epochfence.operations.topic_files import (
+    build_topic_definitions,
+    format_strimzi_topics,
+    format_terraform,
+    format_topic_commands,
+)
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
@@ -173,14 +178,14 @@ def print_topics(
     The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    definitions = wanted_topics(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
+    definitions = build_topic_definitions(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
     if tool is TopicTool.STRIMZI:
-        typer.echo(as_strimzi_topics(definitions, strimzi_cluster), nl=False)
+        typer.echo(format_strimzi_topics(definitions, strimzi_cluster), nl=False)
     elif tool is TopicTool.TERRAFORM:
-        typer.echo(as_terraform(definitions), nl=False)
+        typer.echo(format_terraform(definitions), nl=False)
     else:
         typer.echo(
-            as_kafka_topics(definitions, settings.bootstrap_servers or "localhost:9092", command_config), nl=False
+            format_topic_commands(definitions, settings.bootstrap_servers or "localhost:9092", command_config), nl=False
         )
 
 
@@ -225,7 +230,7 @@ def acls(
     Never deletes an ACL. Connects to the cluster only with --apply.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    grants = grants_of(principals_of(roles_named(role or ()), principal or ()), settings.topic_prefix)
+    grants = build_grants(parse_principals(parse_roles(role or ()), principal or ()), settings.topic_prefix)
     if apply:
         if output_format is AclFormat.STRIMZI:
             raise UsageError("--apply does not work with --format strimzi: send the output to `kubectl apply -f -`")
@@ -236,12 +241,12 @@ def acls(
             typer.echo(json.dumps(grant.to_json()))
     elif apply:
         for grant in grants:
-            typer.echo(f"{grant.principal} now has {grant.right}")
+            typer.echo(f"{grant.principal} now has {grant.acl}")
         typer.echo("" if grants else "nothing to do", nl=not grants)
     elif output_format is AclFormat.STRIMZI:
-        typer.echo(as_strimzi_users(grants, strimzi_cluster), nl=False)
+        typer.echo(format_strimzi_users(grants, strimzi_cluster), nl=False)
     else:
-        for line in as_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):
+        for line in format_acl_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):
             typer.echo(line)
 
 

@@ -29,7 +29,7 @@ from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
-from epochfence.operations.resolving import user_name
+from epochfence.operations.resolving import get_user_name
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
@@ -103,7 +103,7 @@ async def _run_rollback(
     printer = LinePrinter()
     already_requested = False
     async with connect(settings) as connection:
-        rollback = OperatorRollback(CallLog(connection, f"operator {user_name()}", _RESPONSE_TIMEOUT_MS))
+        rollback = OperatorRollback(CallLog(connection, f"operator {get_user_name()}", _RESPONSE_TIMEOUT_MS))
         if selection.conversation is None:
             await rollback.select_call(selection.call_id or "")
         else:

@@ -13,9 +13,16 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, notify, raise_if_pipe_closed, set_write_error_policy
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.operations.watch import Alarms
-from epochfence.operations.watch_rejections import RejectionWatch
-from epochfence.operations.watch_webhooks import AlarmSubject, Command, Receiver, Webhook, alarm_json, alarm_text
+from epochfence.operations.watch import AlertDispatcher
+from epochfence.operations.watch_rejections import RejectionWatcher
+from epochfence.operations.watch_webhooks import (
+    AlertSubject,
+    CommandReceiver,
+    Receiver,
+    WebhookReceiver,
+    encode_alert_json,
+    format_alert_text,
+)
 
 _POLL_INTERVAL_S = 0.5
 
@@ -72,36 +79,36 @@ def watch(
         raise UsageError("--all-clear with --once needs --state, which remembers the alarms of earlier runs")
     receivers: list[Receiver] = []
     if command is not None:
-        receivers.append(Command(command))
+        receivers.append(CommandReceiver(command))
     if webhook is not None:
-        receivers.append(Webhook(webhook))
+        receivers.append(WebhookReceiver(webhook))
     stdout_only = not receivers
     set_write_error_policy(WriteErrorPolicy.ABORT if stdout_only else WriteErrorPolicy.IGNORE)
     printer = LinePrinter()
     should_stop = StopFlag()
     options = format_portable_options(bootstrap_servers, prefix)
 
-    def print_alert(subject: AlarmSubject) -> None:
+    def print_alert(subject: AlertSubject) -> None:
         if as_json:
-            printer.print_json(alarm_json(subject))
+            printer.print_json(encode_alert_json(subject))
         else:
-            printer.print_text(no_wrap(alarm_text(subject)))
+            printer.print_text(no_wrap(format_alert_text(subject)))
         printer.flush()
 
     log = open_live_log(bootstrap_servers, prefix)
     escalated_calls = EscalatedCalls(log)
-    alerter = Alarms(
-        escalated_calls, [print_alert, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatch(log)
+    alerter = AlertDispatcher(
+        escalated_calls, [print_alert, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatcher(log)
     )
     if once:
-        undelivered = alerter.tell(options, should_stop)
+        undelivered = alerter.poll(options, should_stop)
         if undelivered:
             raise EpochfenceError(f"calls that are not told: {undelivered:,}. Run the command again")
         return
     notify("watching for calls that need a person")
     while not should_stop():
         try:
-            alerter.tell(options, should_stop)
+            alerter.poll(options, should_stop)
         except ClusterError as error:
             notify(f"the log cannot be read at the moment: {error}")
         if stdout_only:

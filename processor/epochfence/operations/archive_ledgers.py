@@ -20,17 +20,19 @@ from epochfence.protocol.ledgers import LedgerAnswer
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import OutputDecoder
 
-_CARRIED = tuple(map(ledgers.key_in_table, (archive_marks.KEY_LEDGER_PREFIX, archive_marks.CONVERSATION_LEDGER_PREFIX)))
+_CARRYOVER_PREFIXES = tuple(
+    map(ledgers.key_in_table, (archive_marks.KEY_LEDGER_PREFIX, archive_marks.CONVERSATION_LEDGER_PREFIX))
+)
 
 
-class Carry(NamedTuple):
+class LedgerCarryover(NamedTuple):
     """An entry to append to the ledger `name`, whose epoch table record is `record`."""
 
     record: CallRecord
     name: str
     body: bytes
 
-    def request(self, now_ms: int) -> ToolCall:
+    def build_request(self, now_ms: int) -> ToolCall:
         """Build the append request. `now_ms` must not be ahead of the brokers' time."""
         return ledgers.request(
             event_id=f"archive:{now_ms}",
@@ -46,61 +48,64 @@ class Carry(NamedTuple):
         )
 
 
-class OldLedgers:
+class BlockingLedgers:
     """Plans carryovers for the open key and conversation ledgers among the `records` that block a cut."""
 
     def __init__(self, records: Iterable[CallRecord]) -> None:
         self._records = {
             record.call_id: record
             for record in records
-            if record.call_id.startswith(_CARRIED) and not ledgers.ledger_of(record).closed
+            if record.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.ledger_of(record).closed
         }
-        self.carries: list[Carry] = []
-        self.marks: dict[str, int] = {}
+        self.carryovers: list[LedgerCarryover] = []
+        self.mark_seqs: dict[str, int] = {}
         """The seq of each conversation's newest archive mark, by epoch table key."""
 
-    def read(
-        self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, remembered: Container[str]
+    def scan(
+        self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, retained_ids: Container[str]
     ) -> None:
         """Fill `carryovers` and `mark_seqs` from the partition's committed decisions.
 
         `retained_ids` holds the old calls, from all partitions, that have not expired yet.
         """
-        with_a_call = set()
-        for record, answer, at_ms in self._entries(decisions, decoder):
-            assert answer.body is not None
-            if archive_marks.is_archive_mark(answer.name, answer.body):
-                self.marks[record.call_id] = answer.ledger.newest_seq
-            if _call_id_in(answer.body) in remembered:
-                with_a_call.add(record.call_id)
+        ledgers_in_use = set()
+        for record, response, timestamp_ms in self._iter_entries(decisions, decoder):
+            assert response.body is not None
+            if archive_marks.is_archive_mark(response.name, response.body):
+                self.mark_seqs[record.call_id] = response.ledger.newest_seq
+            if _parse_call_id(response.body) in retained_ids:
+                ledgers_in_use.add(record.call_id)
             # Only the ledger's newest entry can trigger a carryover.
-            if answer.ledger.newest_seq != record.commit_seq:
+            if response.ledger.newest_seq != record.commit_seq:
                 continue
-            if (ledgers.PREFIX + answer.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
-                self.carries.append(Carry(record, answer.name, answer.body))
-            elif at_ms < idle_since_ms and record.call_id not in with_a_call:
-                self.carries.append(Carry(record, answer.name, archive_marks.ARCHIVE_MARK))
+            if (ledgers.PREFIX + response.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
+                self.carryovers.append(LedgerCarryover(record, response.name, response.body))
+            elif timestamp_ms < idle_since_ms and record.call_id not in ledgers_in_use:
+                self.carryovers.append(LedgerCarryover(record, response.name, archive_marks.ARCHIVE_MARK))
 
-    def _entries(
+    def _iter_entries(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[CallRecord, LedgerAnswer, int]]:
         """Yield (ledger record, append response, timestamp) for each entry. Stop once every ledger is fully read."""
-        unread = {key.removeprefix(ledgers.key_in_table("")).encode(): one for key, one in self._records.items()}
-        for stored in decisions if unread else ():
-            record = unread.get(stored.key or b"")
+        pending = {
+            key.removeprefix(ledgers.key_in_table("")).encode(): ledger_record
+            for key, ledger_record in self._records.items()
+        }
+        for log_record in decisions if pending else ():
+            record = pending.get(log_record.key or b"")
             if record is None:
                 continue
-            decision = decoder.decision(stored.value)
-            answer = ledgers.ledger_answer(decision)
-            if answer is not None and answer.body is not None and answer.ledger.incarnation == record.incarnation:
-                yield record, answer, stored.timestamp_ms
+            decision = decoder.decision(log_record.value)
+            response = ledgers.ledger_answer(decision)
+            if response is not None and response.body is not None and response.ledger.incarnation == record.incarnation:
+                yield record, response, log_record.timestamp_ms
             if decision.seq == record.commit_seq:
-                del unread[stored.key or b""]
-                if not unread:
+                del pending[log_record.key or b""]
+                if not pending:
                     return
 
 
-def _call_id_in(entry: bytes) -> str:
+def _parse_call_id(entry: bytes) -> str:
     """Return the call id in a conversation entry, or "" if it has none."""
     try:
         return str(json.loads(entry)["call"])

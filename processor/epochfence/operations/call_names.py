@@ -11,43 +11,43 @@ from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.call_uuid import uuid_of
 
-_NAMED_CALLS = 5
+_MAX_CALLS_SHOWN = 5
 
 
-class CallNames:
+class CallNameMatcher:
     """Matches calls against a list of call ids and UUIDs. A call's name also matches the call that undoes it."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        self._by_id: dict[str, set[str]] = defaultdict(set)
-        self._by_uuid: dict[str, set[str]] = defaultdict(set)
+        self._names_by_id: dict[str, set[str]] = defaultdict(set)
+        self._names_by_uuid: dict[str, set[str]] = defaultdict(set)
         for name in names:
-            self._by_id[name].add(name)
-            self._by_id[undo_id(name)].add(name)
+            self._names_by_id[name].add(name)
+            self._names_by_id[undo_id(name)].add(name)
             if uuid := parse_call_uuid(name):
-                self._by_uuid[uuid].add(name)
+                self._names_by_uuid[uuid].add(name)
 
-    def matching(self, record: CallRecord, uuid: str | None = None) -> set[str]:
+    def match(self, record: CallRecord, uuid: str | None = None) -> set[str]:
         """Return the names that refer to this call.
 
         Pass `uuid` from the call's summary if available: an undo's own idempotency key may yield a different UUID.
         """
-        names = self._by_id.get(record.call_id, set())
-        if not self._by_uuid:
+        names = self._names_by_id.get(record.call_id, set())
+        if not self._names_by_uuid:
             return names
-        return names | self._by_uuid.get(uuid or uuid_of(record.effective_key), set())
+        return names | self._names_by_uuid.get(uuid or uuid_of(record.effective_key), set())
 
     async def fetch_calls(self, connection: Connection) -> list[CallRecord]:
         """Return the matching calls, in any state. Scans the entire epoch table."""
-        return await as_log_reader(connection).calls(lambda record: bool(self.matching(record)))
+        return await as_log_reader(connection).calls(lambda record: bool(self.match(record)))
 
 
 async def find_unknown_names(connection: Connection, names: Iterable[str]) -> list[str]:
     """Return the sorted names that match no call, because it never opened or has expired."""
     unknown = set(names)
     if unknown:
-        wanted = CallNames(unknown)
-        for record in await wanted.fetch_calls(connection):
-            unknown -= wanted.matching(record)
+        matcher = CallNameMatcher(unknown)
+        for record in await matcher.fetch_calls(connection):
+            unknown -= matcher.match(record)
     return sorted(unknown)
 
 
@@ -58,11 +58,11 @@ async def find_call_id(connection: Connection, uuid: str) -> str | None:
     """
     if parse_call_uuid(uuid) is None:
         return None
-    calls = await CallNames([uuid]).fetch_calls(connection)
+    calls = await CallNameMatcher([uuid]).fetch_calls(connection)
     unresolved = sorted(record.call_id for record in calls if record.may_stand)
     if len(unresolved) > 1:
-        named = ", ".join(map(repr, unresolved[:_NAMED_CALLS]))
-        raise UsageError(f"{len(unresolved):,} calls have this UUID, such as {named}. Nothing was changed: name one")
+        examples = ", ".join(map(repr, unresolved[:_MAX_CALLS_SHOWN]))
+        raise UsageError(f"{len(unresolved):,} calls have this UUID, such as {examples}. Nothing was changed: name one")
     if not calls:
         return None
     return max(calls, key=lambda record: (record.may_stand, record.opened_at_ms)).call_id

@@ -18,11 +18,11 @@ from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.wire.codec import OutputDecoder
 
-_ROUNDS_AT_ONCE = 32
-_ROWS_AT_ONCE = 200
+_PACKS_PER_TRANSACTION = 32
+_ROWS_PER_TRANSACTION = 200
 
 
-class Sizes(NamedTuple):
+class FileSizes(NamedTuple):
     """The file size in bytes, before and after compaction."""
 
     before: int
@@ -30,14 +30,14 @@ class Sizes(NamedTuple):
 
 
 @contextmanager
-def alone_with(path: Path) -> Iterator[None]:
+def exclusive_access(path: Path) -> Iterator[None]:
     """Hold the processor's lock on the log. Raises UsageError if it is taken, or if `path` cannot hold a log."""
     validate_log_path(path)
     with translate_file_errors(path):
         lock = ProcessorLock.try_acquire(path)
     if lock is None:
-        process = fetch_processor_pid(path)
-        holder = "another command works on" if process is None else f"a processor (process {process}) decides on"
+        pid = fetch_processor_pid(path)
+        holder = "another command works on" if pid is None else f"a processor (process {pid}) decides on"
         raise UsageError(f"{holder} {path}: end the programs that use it first, and wait five seconds")
     try:
         yield
@@ -45,7 +45,7 @@ def alone_with(path: Path) -> Iterator[None]:
         lock.release()
 
 
-def compact(path: Path, prefix: str | None = None, progress: Callable[[str], None] = lambda words: None) -> Sizes:
+def compact(path: Path, prefix: str | None = None, progress: Callable[[str], None] = lambda message: None) -> FileSizes:
     """Pack the log's records into compressed batches, then vacuum the file.
 
     Raises UsageError if the log is missing or in use, and propagates LogFile's errors.
@@ -53,26 +53,28 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
     # Open read-only first: opening for writing would create a missing file.
     LogFile(path, prefix=prefix).close()
     decoder = OutputDecoder(FileSchemaLookup(path))
-    with alone_with(path), LogFile(path, writable=True, prefix=prefix) as log:
-        before = log.size_bytes
+    with exclusive_access(path), LogFile(path, writable=True, prefix=prefix) as log:
+        size_before = log.size_bytes
         with log.transaction():
             log.upgrade()
-        for number in range(log.topic_metadata.partition_count):
-            progress(f"partition {number}: its table")
-            _shorten_table(log, number, decoder)
-            progress(f"partition {number}: its records")
+        for partition in range(log.topic_metadata.partition_count):
+            progress(f"partition {partition}: its table")
+            _compact_table(log, partition, decoder)
+            progress(f"partition {partition}: its records")
             has_more = True
             while has_more:
                 with log.transaction():
-                    has_more = all(log.pack(number, partial(parse_input_ends, decoder)) for _ in range(_ROUNDS_AT_ONCE))
+                    has_more = all(
+                        log.pack(partition, partial(parse_input_ends, decoder)) for _ in range(_PACKS_PER_TRANSACTION)
+                    )
         progress("writing the file again")
         log.vacuum()
-        return Sizes(before, log.size_bytes)
+        return FileSizes(size_before, log.size_bytes)
 
 
-def _shorten_table(log: LogFile, number: int, decoder: OutputDecoder) -> None:
+def _compact_table(log: LogFile, partition: int, decoder: OutputDecoder) -> None:
     start = 0
-    while rows := list(log.read_table(number, start, _ROWS_AT_ONCE)):
+    while rows := list(log.read_table(partition, start, _ROWS_PER_TRANSACTION)):
         with log.transaction():
-            log.deduplicate_table(number, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
+            log.deduplicate_table(partition, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
         start = rows[-1][0] + 1

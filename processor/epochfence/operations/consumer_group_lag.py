@@ -14,15 +14,15 @@ from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait_
 from epochfence.log.kafka.group_requests import describe_group, fetch_committed_offsets
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 
-InputPlace = tuple[str, int]
+InputPartition = tuple[str, int]
 """(topic, partition)."""
 
-_TRIES = 3
+_MAX_ATTEMPTS = 3
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
-class Offsets(NamedTuple):
+class InputOffsets(NamedTuple):
     """The offsets of one input partition.
 
     `committed` is None before the group's first commit. `stable` is the last stable offset.
@@ -43,131 +43,133 @@ class Offsets(NamedTuple):
         return self.high_watermark - self.stable
 
 
-def describe_group(admin: AdminClient, group: str) -> ConsumerGroupDescription:
-    return _described(group, _ask_about(admin, group))
+def fetch_group_description(admin: AdminClient, group: str) -> ConsumerGroupDescription:
+    return _wait_for_description(group, _describe_with_retries(admin, group))
 
 
 def has_members(admin: AdminClient, group: str) -> bool:
     """Whether the group exists and has a member. Raises ClusterError."""
-    asked = _ask_about(admin, group)
-    return not failed_with(asked, KafkaError.GROUP_ID_NOT_FOUND) and bool(_described(group, asked).members)
+    future = _describe_with_retries(admin, group)
+    return not failed_with(future, KafkaError.GROUP_ID_NOT_FOUND) and bool(_wait_for_description(group, future).members)
 
 
-def _ask_about(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
+def _describe_with_retries(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
     """Retry transport errors, which librdkafka reports if it picks a connection that is being closed as idle."""
-    for _ in range(_TRIES):
-        asked = describe_group(admin, group)
-        if not failed_with(asked, KafkaError._TRANSPORT):
+    for _ in range(_MAX_ATTEMPTS):
+        future = describe_group(admin, group)
+        if not failed_with(future, KafkaError._TRANSPORT):
             break
-    return asked
+    return future
 
 
-def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> ConsumerGroupDescription:
-    return wait_for_response(f"describe the group {group}", asked, f"DESCRIBE on the group {group}")
+def _wait_for_description(group: str, future: "Future[ConsumerGroupDescription]") -> ConsumerGroupDescription:
+    return wait_for_response(f"describe the group {group}", future, f"DESCRIBE on the group {group}")
 
 
-def offsets_of(admin: AdminClient, config: dict[str, Any], places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
+def fetch_input_offsets(
+    admin: AdminClient, config: dict[str, Any], topic_partitions: list[TopicPartition]
+) -> dict[InputPartition, InputOffsets]:
     """Fetch each partition's offsets. `config` comes from `group_offsets_config`. Raises ClusterError."""
-    committed = {(place.topic, place.partition): place.offset for place in fetch_committed_offsets(config, places)}
-    earliest = _ends(admin, places, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
-    stable = _ends(admin, places, _LATEST, IsolationLevel.READ_COMMITTED)
-    high_watermarks = _ends(admin, places, _LATEST, IsolationLevel.READ_UNCOMMITTED)
+    committed = {(tp.topic, tp.partition): tp.offset for tp in fetch_committed_offsets(config, topic_partitions)}
+    earliest = _fetch_offsets(admin, topic_partitions, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
+    stable = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_COMMITTED)
+    high_watermarks = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
     return {
-        place: Offsets(
-            earliest[place],
-            offset if (offset := committed.get(place, -1)) >= 0 else None,
-            min(stable[place], high_watermarks[place]),
-            high_watermarks[place],
+        tp: InputOffsets(
+            earliest[tp],
+            offset if (offset := committed.get(tp, -1)) >= 0 else None,
+            min(stable[tp], high_watermarks[tp]),
+            high_watermarks[tp],
         )
-        for place in earliest
+        for tp in earliest
     }
 
 
-def _ends(
-    admin: AdminClient, places: list[TopicPartition], spec: OffsetSpec, level: IsolationLevel
-) -> dict[InputPlace, int]:
-    asked = dict.fromkeys(places, spec)
-    ends = list_offsets("ask for the ends of the inputs", admin, asked, level)
-    return {(place.topic, place.partition): offset for place, offset in ends.items()}
+def _fetch_offsets(
+    admin: AdminClient, topic_partitions: list[TopicPartition], spec: OffsetSpec, isolation_level: IsolationLevel
+) -> dict[InputPartition, int]:
+    specs = dict.fromkeys(topic_partitions, spec)
+    offsets = list_offsets("ask for the ends of the inputs", admin, specs, isolation_level)
+    return {(tp.topic, tp.partition): offset for tp, offset in offsets.items()}
 
 
-def slot_of(member: MemberDescription) -> str:
+def get_member_name(member: MemberDescription) -> str:
     """Return the member's slot (its static group instance id), falling back to its client or member id."""
     return str(member.group_instance_id or member.client_id or member.member_id)
 
 
-def examine_members(
-    group: str, description: ConsumerGroupDescription, places: list[TopicPartition]
+def check_members(
+    group: str, description: ConsumerGroupDescription, topic_partitions: list[TopicPartition]
 ) -> Iterator[Diagnosis]:
     """Report members that are not processors, and partitions with no owner or several."""
     members = description.members
     if not members:
-        sentence = "no processor is running, so events are not decided: start one with `epochfence run`"
-        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NO_PROCESSOR, group, sentence)
+        message = "no processor is running, so events are not decided: start one with `epochfence run`"
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NO_PROCESSOR, group, message)
         return
     for member in members:
         if not member.group_instance_id:
-            sentence = (
-                f"{slot_of(member)} at {member.host} is in the processors' group, but is not `epochfence run`: end it, "
+            message = (
+                f"{get_member_name(member)} at {member.host} is in the processors' group, but is not `epochfence run`: end it, "
                 "or give it another group.id"
             )
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, sentence)
-    topics = {place.topic for place in places}
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, message)
+    topics = {tp.topic for tp in topic_partitions}
     owners: dict[int, set[str]] = {}
-    owned: set[InputPlace] = set()
+    owned: set[InputPartition] = set()
     for member in members:
-        for place in member.assignment.topic_partitions:
-            if place.topic not in topics:
+        for tp in member.assignment.topic_partitions:
+            if tp.topic not in topics:
                 continue
-            owners.setdefault(place.partition, set()).add(slot_of(member))
-            owned.add((place.topic, place.partition))
+            owners.setdefault(tp.partition, set()).add(get_member_name(member))
+            owned.add((tp.topic, tp.partition))
     if description.state.name != "STABLE":
-        sentence = (
+        message = (
             f"the partitions are being divided again ({description.state.name}): run this command again in a moment"
         )
-        yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, sentence)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, message)
         return
-    for number, slots in sorted(owners.items()):
-        if len(slots) > 1:
-            sentence = (
-                f"its four inputs are divided between {', '.join(sorted(slots))}, but one processor must read all "
+    for partition, member_names in sorted(owners.items()):
+        if len(member_names) > 1:
+            message = (
+                f"its four inputs are divided between {', '.join(sorted(member_names))}, but one processor must read all "
                 "four: one of these is another program in the group, so end it"
             )
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"partition {number}", sentence)
-    for place in places:
-        if (place.topic, place.partition) not in owned:
-            sentence = "no processor has it, so it is not decided: restart the processors"
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"{place.topic}[{place.partition}]", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"partition {partition}", message)
+    for tp in topic_partitions:
+        if (tp.topic, tp.partition) not in owned:
+            message = "no processor has it, so it is not decided: restart the processors"
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"{tp.topic}[{tp.partition}]", message)
 
 
-def examine_deleted(inputs: Mapping[InputPlace, Offsets]) -> Iterator[Diagnosis]:
+def check_deleted_inputs(inputs: Mapping[InputPartition, InputOffsets]) -> Iterator[Diagnosis]:
     """Report input records that were deleted before they were processed."""
-    for (topic, number), offsets in sorted(inputs.items()):
+    for (topic, partition), offsets in sorted(inputs.items()):
         if offsets.committed is not None and offsets.earliest > offsets.committed:
-            sentence = (
+            message = (
                 f"the records from offset {offsets.committed} to {offsets.earliest - 1} were deleted before their "
                 "decision, so the processor does not start: `epochfence repair` shows the way out"
             )
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.INPUT_DELETED, f"{topic}[{number}]", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.INPUT_DELETED, f"{topic}[{partition}]", message)
 
 
-def timeouts_behind(place: InputPlace, inputs: Mapping[InputPlace, Offsets]) -> InputPlace | None:
+def find_blocked_timeouts(tp: InputPartition, inputs: Mapping[InputPartition, InputOffsets]) -> InputPartition | None:
     """Return the `timeouts` partition that is blocked by an open transaction on `tp`, if any.
 
     The processor holds timeouts back while a transaction hides results or compensations, which may precede them.
     """
-    topic, number = place
+    topic, partition = tp
     for name in ("results", "compensations"):
-        timeouts = (topic.removesuffix(name) + "timeouts", number)
-        if topic.endswith(name) and timeouts in inputs and inputs[place].held_back and inputs[timeouts].lag:
+        timeouts = (topic.removesuffix(name) + "timeouts", partition)
+        if topic.endswith(name) and timeouts in inputs and inputs[tp].held_back and inputs[timeouts].lag:
             return timeouts
     return None
 
 
-def examine_lag(
-    before: Mapping[InputPlace, Offsets],
-    after: Mapping[InputPlace, Offsets],
-    apart_s: float,
+def check_lag(
+    before: Mapping[InputPartition, InputOffsets],
+    after: Mapping[InputPartition, InputOffsets],
+    interval_s: float,
     has_record: Callable[[str, int, int, int], bool],
 ) -> Iterator[Diagnosis]:
     """Report partitions that have a backlog but made no progress between two samples.
@@ -176,24 +178,30 @@ def examine_lag(
     partition, start, end)` must confirm a committed record. Timeouts blocked by an open transaction are reported
     separately.
     """
-    held = {timeouts_behind(place, after) for place in after}
-    for number in sorted({number for _, number in after}):
-        mine = {topic: offsets for (topic, n), offsets in after.items() if n == number}
-        moved = any(before[topic, number].committed != offsets.committed for topic, offsets in mine.items())
-        behind = [
+    blocked_timeouts = {find_blocked_timeouts(tp, after) for tp in after}
+    for partition in sorted({partition for _, partition in after}):
+        offsets_by_topic = {topic: offsets for (topic, n), offsets in after.items() if n == partition}
+        has_advanced = any(
+            before[topic, partition].committed != offsets.committed for topic, offsets in offsets_by_topic.items()
+        )
+        lagging = [
             (topic, offsets)
-            for topic, offsets in sorted(mine.items())
-            if offsets.lag and (topic, number) not in held and _is_there(topic, number, offsets, has_record)
+            for topic, offsets in sorted(offsets_by_topic.items())
+            if offsets.lag
+            and (topic, partition) not in blocked_timeouts
+            and _has_pending_record(topic, partition, offsets, has_record)
         ]
-        if behind and not moved:
-            waiting = ", ".join(f"{topic} from offset {offsets.stable - offsets.lag}" for topic, offsets in behind)
-            sentence = (
-                f"no event was decided for {apart_s:.0f} s although records wait ({waiting}): the processor's /ready "
+        if lagging and not has_advanced:
+            backlog = ", ".join(f"{topic} from offset {offsets.stable - offsets.lag}" for topic, offsets in lagging)
+            message = (
+                f"no event was decided for {interval_s:.0f} s although records wait ({backlog}): the processor's /ready "
                 "and log show whether it is starting, halted, or waits for a schema or a quota"
             )
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STANDSTILL, f"partition {number}", sentence)
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STANDSTILL, f"partition {partition}", message)
 
 
-def _is_there(topic: str, number: int, offsets: Offsets, has_record: Callable[[str, int, int, int], bool]) -> bool:
+def _has_pending_record(
+    topic: str, partition: int, offsets: InputOffsets, has_record: Callable[[str, int, int, int], bool]
+) -> bool:
     start = max(offsets.earliest, offsets.stable - offsets.lag)
-    return has_record(topic, number, start, offsets.stable)
+    return has_record(topic, partition, start, offsets.stable)

@@ -13,10 +13,10 @@ from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.kafka.open_transactions import CannotAskError, Quota, TransactionInspector
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import validate_topic_creation
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.settings import Settings
 
-_NEEDED_REQUESTS = {
+_REQUIRED_APIS = {
     22: (0, "transactions"),  # InitProducerId
     24: (0, "transactions"),  # AddPartitionsToTxn
     26: (0, "transactions"),  # EndTxn
@@ -25,42 +25,46 @@ _NEEDED_REQUESTS = {
     3: (10, "ids of topics"),  # Metadata
 }
 """Kafka API key -> (minimum version, the feature that needs it)."""
-_COORDINATOR_WITHIN_S = 5.0
+_COORDINATOR_TIMEOUT_S = 5.0
 """A new cluster needs time to create `__transaction_state` on the first coordinator lookup."""
-_SHOWN_QUOTAS = 5
+_MAX_QUOTAS_SHOWN = 5
 
 
-def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examination: Examination) -> bool:
+def check_requirements(admin: AdminClient, settings: Settings, bootstrap: str, report: DoctorReport) -> bool:
     """Add findings to `report`, and return whether the group and transaction checks can run."""
-    shown = fetch_broker_settings(admin)
+    config_by_broker = fetch_broker_settings(admin)
     topics = call_kafka(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S)).topics
-    faults = list(find_broker_faults(shown, settings, topics))
-    examination.add(Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {f.broker}", f.message) for f in faults)
-    if not all(VERIFICATION_SETTING in values for values in shown.values()):
-        sentence = (
+    faults = list(find_broker_faults(config_by_broker, settings, topics))
+    report.add(
+        Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {fault.broker}", fault.message) for fault in faults
+    )
+    if not all(VERIFICATION_SETTING in values for values in config_by_broker.values()):
+        message = (
             f"{VERIFICATION_SETTING} is not known, because the brokers do not show it to this user. It must be true, which is "
             "the default from Kafka 3.6 on"
         )
-        examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "brokers", sentence)])
-    examination.add(_refused_topics(admin, settings, bootstrap))
+        report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "brokers", message)])
+    report.add(_check_topic_creation(admin, settings, bootstrap))
     if any(fault.is_fatal for fault in faults):
         return False
     try:
-        with TransactionInspector(settings, bootstrap) as witness:
-            quotas = witness.fetch_quotas()
-            examination.add(examine_quotas(quotas, str(settings.kafka.get("client.id", "rdkafka"))))
+        with TransactionInspector(settings, bootstrap) as inspector:
+            quotas = inspector.fetch_quotas()
+            report.add(check_quotas(quotas, str(settings.kafka.get("client.id", "rdkafka"))))
             # Prefer a broker that returned its config, since it is known to respond.
-            newest = witness.fetch_max_api_versions(max(shown, key=lambda number: bool(shown[number])))
-            lacks = list(examine_requests(newest)) or list(_coordinators(admin, settings, witness))
+            max_versions = inspector.fetch_max_api_versions(
+                max(config_by_broker, key=lambda broker_id: bool(config_by_broker[broker_id]))
+            )
+            findings = list(check_api_versions(max_versions)) or list(_check_coordinators(admin, settings, inspector))
     except CannotAskError as error:
-        sentence = f"its support for transactions and its quotas could not be checked ({error})"
-        examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
+        message = f"its support for transactions and its quotas could not be checked ({error})"
+        report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", message)])
         return True
-    examination.add(lacks)
-    return not lacks
+    report.add(findings)
+    return not findings
 
 
-def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Diagnosis]:
+def _check_topic_creation(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Diagnosis]:
     try:
         validate_topic_creation(admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings))
     except AccessError:
@@ -72,43 +76,45 @@ def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> I
         )
 
 
-def examine_requests(newest: Mapping[int, int]) -> Iterator[Diagnosis]:
+def check_api_versions(max_versions: Mapping[int, int]) -> Iterator[Diagnosis]:
     """Report unsupported features. `max_versions` maps each API key to the highest version the broker supports."""
-    lacking = {purpose for key, (version, purpose) in _NEEDED_REQUESTS.items() if newest.get(key, -1) < version}
-    for purpose in sorted(lacking):
-        effect = "no new log can be created" if purpose == "ids of topics" else "no processor can work"
-        sentence = f"it does not offer {purpose}, so {effect} on it: use another cluster or service tier"
-        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", sentence)
+    missing_features = {
+        feature for key, (version, feature) in _REQUIRED_APIS.items() if max_versions.get(key, -1) < version
+    }
+    for feature in sorted(missing_features):
+        consequence = "no new log can be created" if feature == "ids of topics" else "no processor can work"
+        message = f"it does not offer {feature}, so {consequence} on it: use another cluster or service tier"
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", message)
 
 
-def _coordinators(admin: AdminClient, settings: Settings, witness: TransactionInspector) -> Iterator[Diagnosis]:
-    deadline = time.monotonic() + _COORDINATOR_WITHIN_S
-    while not witness.has_coordinator():
+def _check_coordinators(admin: AdminClient, settings: Settings, inspector: TransactionInspector) -> Iterator[Diagnosis]:
+    deadline = time.monotonic() + _COORDINATOR_TIMEOUT_S
+    while not inspector.has_coordinator():
         if time.monotonic() > deadline:
-            yield _no_coordinator("transactions", "__transaction_state", "transaction.state.log")
+            yield _diagnose_missing_coordinator("transactions", "__transaction_state", "transaction.state.log")
             break
         time.sleep(0.2)
     group = f"{settings.topic_prefix}processor"
-    described = describe_group(admin, group, _COORDINATOR_WITHIN_S)
-    if any(failed_with(described, code) for code in (KafkaError._TIMED_OUT, KafkaError.COORDINATOR_NOT_AVAILABLE)):
-        yield _no_coordinator("groups", "__consumer_offsets", "offsets.topic")
+    future = describe_group(admin, group, _COORDINATOR_TIMEOUT_S)
+    if any(failed_with(future, code) for code in (KafkaError._TIMED_OUT, KafkaError.COORDINATOR_NOT_AVAILABLE)):
+        yield _diagnose_missing_coordinator("groups", "__consumer_offsets", "offsets.topic")
 
 
-def _no_coordinator(of: str, topic: str, stem: str) -> Diagnosis:
-    sentence = (
-        f"the cluster has no coordinator for {of}, so no processor can start: check that its brokers run, and that "
-        f"there are at least as many as {stem}.replication.factor"
+def _diagnose_missing_coordinator(coordinator_type: str, topic: str, setting_prefix: str) -> Diagnosis:
+    message = (
+        f"the cluster has no coordinator for {coordinator_type}, so no processor can start: check that its brokers run, and that "
+        f"there are at least as many as {setting_prefix}.replication.factor"
     )
-    return Diagnosis(Severity.CRITICAL, DiagnosisKind.INTERNAL_TOPIC, topic, sentence)
+    return Diagnosis(Severity.CRITICAL, DiagnosisKind.INTERNAL_TOPIC, topic, message)
 
 
-def examine_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
+def check_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
     """Report quotas that may apply to the processor. Its principal is unknown, so any user's quota qualifies."""
-    ours = [
+    applicable = [
         quota for quota in quotas if "ip" not in quota.entity and quota.entity.get("client-id") in (None, client_id)
     ]
-    for quota in sorted(ours, key=lambda quota: any(quota.entity.values()))[:_SHOWN_QUOTAS]:
-        about = ", ".join(f"{kind} {name}" if name else f"every {kind}" for kind, name in quota.entity.items())
+    for quota in sorted(applicable, key=lambda quota: any(quota.entity.values()))[:_MAX_QUOTAS_SHOWN]:
+        subject = ", ".join(f"{kind} {name}" if name else f"every {kind}" for kind, name in quota.entity.items())
         limits = ", ".join(f"{name} is {value:,.0f}" for name, value in sorted(quota.limits.items()))
-        sentence = f"{limits}. If this quota applies to the processor, it decides no faster than the quota allows"
-        yield Diagnosis(Severity.NOTE, DiagnosisKind.QUOTA, about, sentence)
+        message = f"{limits}. If this quota applies to the processor, it decides no faster than the quota allows"
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.QUOTA, subject, message)

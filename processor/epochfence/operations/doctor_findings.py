@@ -59,41 +59,41 @@ class Diagnosis(NamedTuple):
 
     severity: Severity
     kind: DiagnosisKind
-    about: str
-    sentence: str
+    subject: str
+    message: str
 
     def __str__(self) -> str:
-        return f"{self.severity.name:<8} {self.about}: {self.sentence}"
+        return f"{self.severity.name:<8} {self.subject}: {self.message}"
 
     def to_json(self) -> dict[str, str]:
         return {
             "severity": self.severity.name,
             "kind": str(self.kind),
-            "about": self.about,
-            "sentence": self.sentence,
+            "about": self.subject,
+            "sentence": self.message,
         }
 
 
 @dataclass
-class Examination:
+class DoctorReport:
     bootstrap: str
-    facts: dict[str, Any] = field(default_factory=dict)
+    details: dict[str, Any] = field(default_factory=dict)
     """Raw observations, such as brokers, group members, lag and open transactions."""
     findings: list[Diagnosis] = field(default_factory=list)
 
     def add(self, findings: Iterable[Diagnosis]) -> None:
         """Add findings, and keep the list sorted."""
-        self.findings = sorted([*self.findings, *findings], key=_order)
+        self.findings = sorted([*self.findings, *findings], key=_sort_key)
 
     @property
-    def well(self) -> bool:
+    def is_healthy(self) -> bool:
         return all(finding.severity is Severity.NOTE for finding in self.findings)
 
     def to_json(self) -> dict[str, Any]:
         findings = [finding.to_json() for finding in self.findings]
-        return {"well": self.well, "bootstrap": self.bootstrap, **self.facts, "findings": findings}
+        return {"well": self.is_healthy, "bootstrap": self.bootstrap, **self.details, "findings": findings}
 
 
-def _order(finding: Diagnosis) -> tuple[bool, Diagnosis]:
+def _sort_key(finding: Diagnosis) -> tuple[bool, Diagnosis]:
     comes_first = finding.kind is DiagnosisKind.MAY_STAND and finding.severity is Severity.CRITICAL
     return not comes_first, finding

@@ -18,27 +18,27 @@ from epochfence.settings import Settings
 
 RECENT_MS = 3_600_000
 """A sender with no rejection for this long is assumed to be fixed."""
-_OFFSETS = 25_000
-_LOOK_S = 20.0
+_MAX_OFFSETS_SCANNED = 25_000
+_SCAN_TIMEOUT_S = 20.0
 
 
-def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
+def check_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
     """Scan each partition's newest decisions, and any partitions added after setup. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, DECISIONS)
-    deadline_s = time.monotonic() + _LOOK_S
-    sentence = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
-    in_part = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
+    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+    message = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
+    incomplete_scan = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
     try:
-        archive = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
-        whole = fetch_offset_ranges(archive)
-        newest = limit_to_newest(whole, _OFFSETS)
-        found = read_rejections(archive, newest)
+        log = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
+        full_ranges = fetch_offset_ranges(log)
+        recent_ranges = limit_to_newest(full_ranges, _MAX_OFFSETS_SCANNED)
+        rejections = read_rejections(log, recent_ranges)
     except (LogError, Stopped):
-        yield in_part
+        yield incomplete_scan
         return
-    if newest != whole or not found.is_complete:
-        yield in_part
-    for group in found.groups.values():
+    if recent_ranges != full_ranges or not rejections.is_complete:
+        yield incomplete_scan
+    for group in rejections.groups.values():
         is_recent = now_ms - group.newest.timestamp_ms < RECENT_MS
         severity = Severity.WARNING if is_recent else Severity.NOTE
         yield Diagnosis(severity, DiagnosisKind.REJECTED_INPUTS, group.kind.topic, str(group))
@@ -48,6 +48,6 @@ def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> It
         EffectState.NOT_CHECKED: Severity.WARNING,
         EffectState.NO_CALL: Severity.NOTE,
     }
-    results = topic_name(settings.topic_prefix, "results")
-    for state, warning in found.format_warnings(format_log_options(settings, address)):
-        yield Diagnosis(severities[state], DiagnosisKind.REJECTED_SUCCESSES, results, warning)
+    results_topic = topic_name(settings.topic_prefix, "results")
+    for state, warning in rejections.format_warnings(format_log_options(settings, address)):
+        yield Diagnosis(severities[state], DiagnosisKind.REJECTED_SUCCESSES, results_topic, warning)

@@ -26,11 +26,11 @@ from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.consumer_group_lag import has_members
 from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_writer import ImportWriter, WriteStep, write_steps
+from epochfence.operations.import_writer import ImportWriter, WriteStep, plan_write_steps
 from epochfence.settings import Settings
 
-_TYPE = "message.timestamp.type"
-_TIMED = (DECISIONS, *INPUT_TOPICS)
+_TIMESTAMP_TYPE = "message.timestamp.type"
+_TIMESTAMPED_TOPICS = (DECISIONS, *INPUT_TOPICS)
 _FLUSH_S = 120.0
 
 
@@ -42,86 +42,98 @@ class ClusterImport:
         self._bootstrap = bootstrap
         self._prefix = settings.topic_prefix
         self._admin = open_admin(settings, bootstrap)
-        reader = reader_config(settings, bootstrap)
-        self._facts = fetch_topic_metadata(self._admin, reader, self._prefix)
+        consumer_config = reader_config(settings, bootstrap)
+        self._topic_metadata = fetch_topic_metadata(self._admin, consumer_config, self._prefix)
         self._histories = [
-            KafkaHistory(n, self._admin, reader, lambda: False) for n in range(self._facts.partition_count)
+            KafkaHistory(partition, self._admin, consumer_config, lambda: False)
+            for partition in range(self._topic_metadata.partition_count)
         ]
-        self._refuse_processors()
-        if not self._was_begun():
-            for topic in (*_TIMED, EPOCH_TABLE):
+        self._require_no_processors()
+        if not self._was_interrupted():
+            for topic in (*_TIMESTAMPED_TOPICS, EPOCH_TABLE):
                 if any(history.bounds(self._prefix + topic).high_watermark for history in self._histories):
-                    raise self._not_empty(topic)
+                    raise self._not_empty_error(topic)
 
-    def _not_empty(self, topic: str) -> UsageError:
+    def _not_empty_error(self, topic: str) -> UsageError:
         return UsageError(
             f"{self._prefix}{topic} is not empty, and does not hold an unfinished import of this export: import into "
             "new topics. Nothing was written"
         )
 
-    def _refuse_processors(self) -> None:
+    def _require_no_processors(self) -> None:
         if has_members(self._admin, f"{self._prefix}processor"):
             raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
 
-    def _was_begun(self) -> bool:
+    def _was_interrupted(self) -> bool:
         """Return whether an unfinished import left any topic set to CreateTime."""
-        asked = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMED]
-        for topic, future in self._admin.describe_configs(asked, request_timeout=RESPONSE_TIMEOUT_S).items():
-            needs = f"DESCRIBE_CONFIGS on the topic {topic.name}"
-            entry = wait_for_response(f"ask for the settings of {topic.name}", future, needs).get(_TYPE)
+        resources = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMESTAMPED_TOPICS]
+        for topic, future in self._admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S).items():
+            required_acl = f"DESCRIBE_CONFIGS on the topic {topic.name}"
+            entry = wait_for_response(f"ask for the settings of {topic.name}", future, required_acl).get(
+                _TIMESTAMP_TYPE
+            )
             if entry is not None and entry.value == "CreateTime":
                 return True
         return False
 
     def run(self, source: ImportSource) -> None:
         """Write the export. Safe to retry after a ClusterError."""
-        self._refuse_misfit(source)
+        self._validate_source(source)
         # Check again: a processor may have started while the export was being verified.
-        self._refuse_processors()
-        numbers = range(self._facts.partition_count)
+        self._require_no_processors()
+        partitions = range(self._topic_metadata.partition_count)
         has_gaps = count_skipped_offsets(source.manifest) > 0
         writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
-        steps = {topic: {n: self._steps_left(source, topic, n) for n in numbers} for topic in _TIMED}
-        self._set_type("CreateTime")
-        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.schemas().items()))
-        for topic, of_partitions in steps.items():
-            writer.run_steps(self._prefix + topic, of_partitions)
+        steps_by_topic = {
+            topic: {partition: self._plan_remaining_steps(source, topic, partition) for partition in partitions}
+            for topic in _TIMESTAMPED_TOPICS
+        }
+        self._set_timestamp_type("CreateTime")
+        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.read_schemas().items()))
+        for topic, steps_by_partition in steps_by_topic.items():
+            writer.run_steps(self._prefix + topic, steps_by_partition)
         # The table is keyed, so writing it again after an interruption is harmless.
-        for number in numbers:
-            writer.append(self._prefix + EPOCH_TABLE, number, source.records(EPOCH_TABLE, number, self._facts))
-        self._set_type("LogAppendTime")
+        for partition in partitions:
+            writer.append(
+                self._prefix + EPOCH_TABLE, partition, source.read_records(EPOCH_TABLE, partition, self._topic_metadata)
+            )
+        self._set_timestamp_type("LogAppendTime")
 
-    def _refuse_misfit(self, source: ImportSource) -> None:
-        count = source.facts.partition_count
-        if count != self._facts.partition_count:
+    def _validate_source(self, source: ImportSource) -> None:
+        count = source.topic_metadata.partition_count
+        if count != self._topic_metadata.partition_count:
             raise UsageError(
-                f"the export has {count} partitions, and the topics have {self._facts.partition_count}: create them "
+                f"the export has {count} partitions, and the topics have {self._topic_metadata.partition_count}: create them "
                 f"with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
-        if source.why_not_into_kafka is not None:
-            raise UsageError(f"{source.why_not_into_kafka}: import the export into a file. Nothing was written")
+        if source.kafka_import_blocker is not None:
+            raise UsageError(f"{source.kafka_import_blocker}: import the export into a file. Nothing was written")
 
-    def _steps_left(self, source: ImportSource, topic: str, number: int) -> Iterator[WriteStep]:
+    def _plan_remaining_steps(self, source: ImportSource, topic: str, partition: int) -> Iterator[WriteStep]:
         """Plan the writes, skipping what an earlier attempt wrote. Raises UsageError if the topic has other records."""
-        history = self._histories[number]
+        history = self._histories[partition]
         name = self._prefix + topic
         end = history.bounds(name).high_watermark
-        wanted = source.records(topic, number, self._facts)
-        count = 0
-        for there in history.read(name, 0, end):
-            if there != next(wanted, None):
-                raise self._not_empty(topic)
-            count += 1
+        expected = source.read_records(topic, partition, self._topic_metadata)
+        written_count = 0
+        for actual in history.read(name, 0, end):
+            if actual != next(expected, None):
+                raise self._not_empty_error(topic)
+            written_count += 1
         # Use a fresh, lazy iterator. Reusing `expected` would keep the files of all topics open at once.
-        return write_steps(islice(source.records(topic, number, self._facts), count, None), end)
+        return plan_write_steps(
+            islice(source.read_records(topic, partition, self._topic_metadata), written_count, None), end
+        )
 
-    def _set_type(self, value: str) -> None:
-        names = [self._prefix + topic for topic in _TIMED]
-        entry = ConfigEntry(_TYPE, value, incremental_operation=AlterConfigOpType.SET)
+    def _set_timestamp_type(self, value: str) -> None:
+        names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]
+        entry = ConfigEntry(_TIMESTAMP_TYPE, value, incremental_operation=AlterConfigOpType.SET)
         resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
         for topic, future in self._admin.incremental_alter_configs(
             resources, request_timeout=RESPONSE_TIMEOUT_S
         ).items():
-            wait_for_response(f"set {_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}")
+            wait_for_response(
+                f"set {_TIMESTAMP_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}"
+            )
         brokers = call_kafka("list the brokers", lambda: self._admin.list_topics(names[0], RESPONSE_TIMEOUT_S)).brokers
-        wait_for_every_broker(self._admin, list(brokers), {name: {_TYPE: value} for name in names})
+        wait_for_every_broker(self._admin, list(brokers), {name: {_TIMESTAMP_TYPE: value} for name in names})

@@ -31,7 +31,7 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class WriteMode(Enum):
-    PLAIN = auto()
+    NON_TRANSACTIONAL = auto()
     COMMITTED = auto()
     ABORTED = auto()
 
@@ -44,25 +44,27 @@ class WriteStep(NamedTuple):
     offsets: range
 
 
-def write_steps(records: Iterable[LogRecord], end: int) -> Iterator[WriteStep]:
+def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[WriteStep]:
     """Yield the steps that append `records` at their offsets. Raises UsageError if an offset is unreachable."""
-    for record, following in pairwise(chain(records, [None])):
+    for record, next_record in pairwise(chain(records, [None])):
         assert record is not None
-        gap = record.offset - end
+        gap = record.offset - end_offset
         # An aborted transaction takes at least two offsets: a record and its marker.
         if gap < 0 or gap == 1:
             raise UsageError(
-                f"a record cannot get its offset {record.offset}, because its partition ends at {end}: an import was "
+                f"a record cannot get its offset {record.offset}, because its partition ends at {end_offset}: an import was "
                 "stopped inside a transaction. Delete the topics, create them again, and import again"
             )
         if gap:
-            yield WriteStep(WriteMode.ABORTED, record._replace(key=None, value=None), range(end, record.offset - 1))
-        end = record.offset + 1
-        if following is not None and following.offset == end + 1:
-            yield WriteStep(WriteMode.COMMITTED, record, range(record.offset, end))
-            end += 1
+            yield WriteStep(
+                WriteMode.ABORTED, record._replace(key=None, value=None), range(end_offset, record.offset - 1)
+            )
+        end_offset = record.offset + 1
+        if next_record is not None and next_record.offset == end_offset + 1:
+            yield WriteStep(WriteMode.COMMITTED, record, range(record.offset, end_offset))
+            end_offset += 1
         else:
-            yield WriteStep(WriteMode.PLAIN, record, range(record.offset, end))
+            yield WriteStep(WriteMode.NON_TRANSACTIONAL, record, range(record.offset, end_offset))
 
 
 class ImportWriter:
@@ -75,76 +77,87 @@ class ImportWriter:
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, *, has_gaps: bool) -> None:
         self._admin = admin
         self._failures: list[Exception] = []
-        self._plain = open_client(Producer, import_config(settings, bootstrap))
-        self._transactional: Producer | None = None
+        self._producer = open_client(Producer, import_config(settings, bootstrap))
+        self._transactional_producer: Producer | None = None
         if has_gaps:
             config = import_gap_config(settings, bootstrap)
-            self._transactional = open_client(Producer, config)
-            needs = f"WRITE on the transactional id {config['transactional.id']}"
-            call_kafka("begin transactions", partial(self._transactional.init_transactions, _TIMEOUT_S), needs)
+            self._transactional_producer = open_client(Producer, config)
+            required_acl = f"WRITE on the transactional id {config['transactional.id']}"
+            call_kafka(
+                "begin transactions", partial(self._transactional_producer.init_transactions, _TIMEOUT_S), required_acl
+            )
 
-    def append(self, topic: str, number: int, records: Iterable[LogRecord]) -> None:
+    def append(self, topic: str, partition: int, records: Iterable[LogRecord]) -> None:
         """Write records whose offsets and times do not matter."""
         for record in records:
-            self._send(self._plain, topic, number, record._replace(timestamp_ms=0), None)
-        self._flush(self._plain, topic)
+            self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), None)
+        self._flush(self._producer, topic)
 
     def run_steps(self, topic: str, steps: Mapping[int, Iterator[WriteStep]]) -> None:
         """Advance every partition to its next gap, fill those gaps together, and repeat until all steps are done."""
         while steps:
-            reached = {number: self._write_until_gap(topic, number, rest) for number, rest in steps.items()}
-            self._flush(self._plain, topic)
-            at_gap = {number: step for number, step in reached.items() if step is not None}
+            next_steps = {
+                partition: self._write_until_gap(topic, partition, remaining) for partition, remaining in steps.items()
+            }
+            self._flush(self._producer, topic)
+            gap_steps = {partition: step for partition, step in next_steps.items() if step is not None}
             for mode in (WriteMode.COMMITTED, WriteMode.ABORTED):
-                shared = {number: step for number, step in at_gap.items() if step.mode is mode}
-                if shared:
-                    self._transact(topic, mode, shared)
-            steps = {number: steps[number] for number in at_gap}
+                batch = {partition: step for partition, step in gap_steps.items() if step.mode is mode}
+                if batch:
+                    self._write_in_transaction(topic, mode, batch)
+            steps = {partition: steps[partition] for partition in gap_steps}
 
-    def _write_until_gap(self, topic: str, number: int, steps: Iterator[WriteStep]) -> WriteStep | None:
+    def _write_until_gap(self, topic: str, partition: int, steps: Iterator[WriteStep]) -> WriteStep | None:
         """Write up to the first step that needs a transaction and return it, or None if there is none."""
         for step in steps:
-            if step.mode is not WriteMode.PLAIN:
+            if step.mode is not WriteMode.NON_TRANSACTIONAL:
                 return step
-            self._send(self._plain, topic, number, step.record, step.offsets.start)
+            self._send(self._producer, topic, partition, step.record, step.offsets.start)
         return None
 
-    def _transact(self, topic: str, mode: WriteMode, steps: Mapping[int, WriteStep]) -> None:
-        producer = self._transactional
+    def _write_in_transaction(self, topic: str, mode: WriteMode, steps: Mapping[int, WriteStep]) -> None:
+        producer = self._transactional_producer
         assert producer is not None, "the manifest has shown the gaps"
         call_kafka(f"write to {topic}", producer.begin_transaction)
-        for number, step in steps.items():
+        for partition, step in steps.items():
             for offset in step.offsets:
-                self._send(producer, topic, number, step.record, offset)
+                self._send(producer, topic, partition, step.record, offset)
         self._flush(producer, topic)  # an abort would drop the records that are not sent yet
-        end = producer.commit_transaction if mode is WriteMode.COMMITTED else producer.abort_transaction
-        call_kafka(f"write to {topic}", partial(end, _TIMEOUT_S))
+        end_transaction = producer.commit_transaction if mode is WriteMode.COMMITTED else producer.abort_transaction
+        call_kafka(f"write to {topic}", partial(end_transaction, _TIMEOUT_S))
         self._wait_for_markers(topic, steps)
 
     def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
         """Wait for the transaction markers. They are written asynchronously, so the next record could overtake them."""
-        asked = {TopicPartition(topic, number): _LATEST for number in steps}
+        specs = {TopicPartition(topic, partition): _LATEST for partition in steps}
         deadline_s = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline_s:
-            ends = list_offsets(f"ask for the offsets of {topic}", self._admin, asked, IsolationLevel.READ_UNCOMMITTED)
-            if all(end > steps[place.partition].offsets.stop for place, end in ends.items()):
+            ends = list_offsets(f"ask for the offsets of {topic}", self._admin, specs, IsolationLevel.READ_UNCOMMITTED)
+            if all(end > steps[tp.partition].offsets.stop for tp, end in ends.items()):
                 return
             time.sleep(_MARKER_POLL_S)
         raise no_response_error(f"write to {topic}", "a transaction marker was not written")
 
-    def _send(self, producer: Producer, topic: str, number: int, record: LogRecord, offset: int | None) -> None:
+    def _send(
+        self, producer: Producer, topic: str, partition: int, record: LogRecord, expected_offset: int | None
+    ) -> None:
         """Produce a record. If `expected_offset` is set, verify its offset and timestamp on delivery."""
 
-        def delivered(error: KafkaError | None, message: Message) -> None:
+        def on_delivery(error: KafkaError | None, message: Message) -> None:
             if error is not None:
                 self._failures.append(translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}"))
-            elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, record.timestamp_ms):
-                why = f"{topic}[{number}]@{offset} got another offset or time: another program writes there"
-                self._failures.append(ClusterError(f"{why}. Delete the topics, and import again"))
+            elif expected_offset is not None and (message.offset(), message.timestamp()[1]) != (
+                expected_offset,
+                record.timestamp_ms,
+            ):
+                reason = (
+                    f"{topic}[{partition}]@{expected_offset} got another offset or time: another program writes there"
+                )
+                self._failures.append(ClusterError(f"{reason}. Delete the topics, and import again"))
 
         def produce() -> None:
             producer.produce(
-                topic, record.value, record.key, number, on_delivery=delivered, timestamp=record.timestamp_ms
+                topic, record.value, record.key, partition, on_delivery=on_delivery, timestamp=record.timestamp_ms
             )
 
         while not self._failures:
@@ -159,8 +172,8 @@ class ImportWriter:
             raise self._failures[0]
 
     def _flush(self, producer: Producer, topic: str) -> None:
-        unanswered = producer.flush(_TIMEOUT_S)
+        unacknowledged = producer.flush(_TIMEOUT_S)
         if self._failures:
             raise self._failures[0]
-        if unanswered:
-            raise no_response_error(f"write to {topic}", f"{unanswered} records not acknowledged")
+        if unacknowledged:
+            raise no_response_error(f"write to {topic}", f"{unacknowledged} records not acknowledged")

@@ -38,8 +38,8 @@ from epochfence.log.kafka.options import (
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import fetch_topic_metadata
-from epochfence.operations.consumer_group_lag import describe_group, slot_of
-from epochfence.operations.doctor_cluster_health import refuse_missing_rights
+from epochfence.operations.consumer_group_lag import fetch_group_description, get_member_name
+from epochfence.operations.doctor_cluster_health import require_acls
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -55,40 +55,40 @@ class DeletedInputs(NamedTuple):
 
 
 @dataclass
-class Plan:
+class RepairPlan:
     """The repairs that one partition needs, if any."""
 
-    number: int
+    partition: int
     gaps: list[DeletedInputs] = field(default_factory=list)
     rebuilds_table: bool = False
-    refusal: str | None = None
+    unrepairable_reason: str | None = None
     recovered: RecoveryResult | None = None
 
     @property
-    def needed(self) -> bool:
+    def is_needed(self) -> bool:
         return bool(self.gaps) or self.rebuilds_table
 
-    def sentences(self) -> list[str]:
-        if self.refusal is not None:
-            return [f"cannot be repaired: {self.refusal}"]
-        said = []
+    def describe(self) -> list[str]:
+        if self.unrepairable_reason is not None:
+            return [f"cannot be repaired: {self.unrepairable_reason}"]
+        lines = []
         if self.rebuilds_table and self.recovered is not None:
-            calls = self.recovered.state.call_count
-            said.append(f"build epoch-table again from the decisions ({calls} calls), and check each decision")
+            call_count = self.recovered.state.call_count
+            lines.append(f"build epoch-table again from the decisions ({call_count} calls), and check each decision")
         for gap in self.gaps:
-            said.append(
+            lines.append(
                 f"accept that the records of {gap.topic} from offset {gap.first} to {gap.last} are lost: write a "
                 f"decision REPAIRED that names them, and continue at {gap.last + 1}"
             )
-        return said or ["nothing to repair"]
+        return lines or ["nothing to repair"]
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "partition": self.number,
-            "needed": self.needed,
+            "partition": self.partition,
+            "needed": self.is_needed,
             "rebuild_table": self.rebuilds_table,
             "gaps": [gap._asdict() for gap in self.gaps],
-            "refusal": self.refusal,
+            "refusal": self.unrepairable_reason,
         }
 
 
@@ -96,74 +96,82 @@ class RepairPlanner:
     """Works out a partition's repairs, and produces the records that apply them."""
 
     def __init__(
-        self, facts: TopicFacts, configured: Parameters, decoders: tuple[EventDecoder, ...], outputs: OutputDecoder
+        self,
+        topic_metadata: TopicFacts,
+        parameters: Parameters,
+        decoders: tuple[EventDecoder, ...],
+        output_decoder: OutputDecoder,
     ) -> None:
-        self._facts = facts
-        self._configured = configured
+        self._topic_metadata = topic_metadata
+        self._parameters = parameters
         self._decoders = decoders
-        self._outputs = outputs
+        self._output_decoder = output_decoder
 
     def plan(
-        self, number: int, history: PartitionHistory, group_offsets: tuple[int, ...], named_seq: int | None = None
-    ) -> Plan:
+        self, partition: int, history: PartitionHistory, group_offsets: tuple[int, ...], group_seq: int | None = None
+    ) -> RepairPlan:
         """Run startup recovery, relaxing one check after each repairable error, and plan a fix for each.
 
         `group_seq` is the checkpoint seq in the consumer group's offset metadata, if any. Raises ClusterError.
         """
-        plan = Plan(number)
-        believe_table = True
+        plan = RepairPlan(partition)
+        trust_table = True
         accept_gaps = False
         while plan.recovered is None:
             recovery = Recovery(
-                number,
+                partition,
                 history,
-                self._facts,
-                self._configured,
+                self._topic_metadata,
+                self._parameters,
                 self._decoders,
-                self._outputs,
+                self._output_decoder,
                 group_offsets,
-                trust_table=believe_table,
+                trust_table=trust_table,
                 accept_gaps=accept_gaps,
-                group_seq=named_seq,
+                group_seq=group_seq,
             )
             try:
                 plan.recovered = recovery.run()
             except GapError:
                 accept_gaps = True
             except TableFaultError:
-                believe_table = False
+                trust_table = False
             except LogError as error:
-                plan.refusal = str(error)
+                plan.unrepairable_reason = str(error)
                 return plan
-        plan.rebuilds_table = not believe_table
-        if named_seq is None:
-            plan.refusal = self._lost_decisions(number, plan.recovered, group_offsets)
+        plan.rebuilds_table = not trust_table
+        if group_seq is None:
+            plan.unrepairable_reason = self._check_lost_decisions(partition, plan.recovered, group_offsets)
         if accept_gaps:
-            plan.gaps = list(self._gaps(history, plan.recovered))
+            plan.gaps = list(self._find_gaps(history, plan.recovered))
         return plan
 
-    def _gaps(self, history: PartitionHistory, recovered: RecoveryResult) -> Iterator[DeletedInputs]:
-        for topic, next_offset in zip(self._facts.input_topics, recovered.state.next_offsets, strict=True):
+    def _find_gaps(self, history: PartitionHistory, recovered: RecoveryResult) -> Iterator[DeletedInputs]:
+        for topic, next_offset in zip(self._topic_metadata.input_topics, recovered.state.next_offsets, strict=True):
             earliest = history.bounds(topic).earliest
             if earliest > next_offset:
                 yield DeletedInputs(topic, next_offset, earliest - 1)
 
-    def _lost_decisions(self, number: int, recovered: RecoveryResult, group_offsets: tuple[int, ...]) -> str | None:
+    def _check_lost_decisions(
+        self, partition: int, recovered: RecoveryResult, group_offsets: tuple[int, ...]
+    ) -> str | None:
         """Return an error message if the group's offsets are ahead of the decisions, which a bad table can hide.
 
         Only legacy offsets need this. Current ones carry a checkpoint in their metadata, which recovery checks.
         """
-        offsets = zip(self._facts.input_topics, recovered.state.next_offsets, group_offsets, strict=True)
+        offsets = zip(self._topic_metadata.input_topics, recovered.state.next_offsets, group_offsets, strict=True)
         for topic, decided, committed in offsets:
             if committed > decided:
                 return (
-                    f"{topic}[{number}]: the group's offset is {committed}, but the decisions end at {decided}: "
+                    f"{topic}[{partition}]: the group's offset is {committed}, but the decisions end at {decided}: "
                     "decisions were lost. Restore the topics from a backup, or begin with an empty log under another "
                     "topic_prefix"
                 )
         return None
 
-    def transactions(self, plan: Plan, history: PartitionHistory, now_ms: int, sink: Sink) -> Iterator[list[int]]:
+    def write_transactions(
+        self, plan: RepairPlan, history: PartitionHistory, now_ms: int, sink: Sink
+    ) -> Iterator[list[int]]:
         """Write the plan to `sink`, yielding the next input offsets wherever the caller must commit.
 
         The order ensures that a crash leaves the log either usable or rejected as before. The table goes first, and has
@@ -173,45 +181,45 @@ class RepairPlanner:
         assert plan.recovered is not None
         state = plan.recovered.state
         rewrite = plan.recovered.rewrite
-        before = list(state.next_offsets)
+        unchanged_offsets = list(state.next_offsets)
         if plan.rebuilds_table and rewrite is not None:
-            for key in self._other_keys(history, rewrite):
-                sink.write_table_row(plan.number, key, None)
-            sink.write_table_row(plan.number, CHECKPOINT_KEY, None)
-            yield before
+            for key in self._find_stale_keys(history, rewrite):
+                sink.write_table_row(plan.partition, key, None)
+            sink.write_table_row(plan.partition, CHECKPOINT_KEY, None)
+            yield unchanged_offsets
         if rewrite is not None:
             for transaction in split_table_rewrite(rewrite):
                 for key, value in transaction:
-                    sink.write_table_row(plan.number, key, value)
-                yield before
+                    sink.write_table_row(plan.partition, key, value)
+                yield unchanged_offsets
         if not plan.gaps:
             return
         # Keep the current parameters, because only the offsets change.
-        task = PartitionTask(plan.number, self._facts, state.partition.parameters, self._decoders, state)
+        task = PartitionTask(plan.partition, self._topic_metadata, state.partition.parameters, self._decoders, state)
         for gap in plan.gaps:
-            task.skip_deleted_inputs(self._facts.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
+            task.skip_deleted_inputs(self._topic_metadata.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
         task.seal(now_ms, sink)
         yield list(task.next_offsets)
 
-    def _other_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
+    def _find_stale_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
         """Return the keys in the existing table that the rebuilt one does not have."""
-        topic = self._facts.table_topic
+        topic = self._topic_metadata.table_topic
         bounds = history.bounds(topic)
         keys = {record.key or b"" for record in history.read(topic, bounds.earliest, bounds.high_watermark)}
         keys -= {call_id.encode() for call_id in rewrite.records}
         return sorted(keys - {CHECKPOINT_KEY})
 
 
-SLOT = "repair"
+REPAIR_SLOT = "repair"
 _JOIN_TIMEOUT_S = 30.0
-_ASK_EVERY_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 Notify = Callable[[str], None]
 
 
-def numbers_of(facts: TopicFacts, partition: int | None) -> Iterable[int]:
+def select_partitions(topic_metadata: TopicFacts, partition: int | None) -> Iterable[int]:
     """Return `[partition]`, or all partitions for None. Raises UsageError if it is out of range."""
-    count = facts.partition_count
+    count = topic_metadata.partition_count
     if partition is not None and not 0 <= partition < count:
         raise UsageError(f"there is no partition {partition}: they are 0 to {count - 1}")
     if partition is None:
@@ -219,7 +227,7 @@ def numbers_of(facts: TopicFacts, partition: int | None) -> Iterable[int]:
     return [partition]
 
 
-class Repairer:
+class ClusterRepairer:
     """Plans and applies repairs on Kafka. Raises UsageError if topics are missing, or ClusterError.
 
     No processor can write during a repair:
@@ -236,109 +244,125 @@ class Repairer:
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
-        self._facts: TopicFacts = fetch_topic_metadata(
+        self._topic_metadata: TopicFacts = fetch_topic_metadata(
             self._admin, reader_config(settings, bootstrap), settings.topic_prefix
         )
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
-        configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
-        self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), OutputDecoder(lookup))
+        parameters = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
+        self._planner = RepairPlanner(self._topic_metadata, parameters, event_decoders(lookup), OutputDecoder(lookup))
 
-    def plans(self, partition: int | None = None) -> list[Plan]:
+    def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""
-        numbers = numbers_of(self._facts, partition)
-        committed = self._committed_offsets(numbers)
-        return [self._plan(number, committed) for number in numbers]
+        partitions = select_partitions(self._topic_metadata, partition)
+        committed = self._fetch_committed_offsets(partitions)
+        return [self._build_plan(partition_id, committed) for partition_id in partitions]
 
-    def _plan(self, number: int, committed: list[TopicPartition]) -> Plan:
-        return self._planner.plan(number, self._history(number), *parse_group_position(self._facts, number, committed))
+    def _build_plan(self, partition: int, committed: list[TopicPartition]) -> RepairPlan:
+        return self._planner.plan(
+            partition, self._open_history(partition), *parse_group_position(self._topic_metadata, partition, committed)
+        )
 
-    def _history(self, number: int) -> KafkaHistory:
-        return KafkaHistory(number, self._admin, reader_config(self._settings, self._bootstrap))
+    def _open_history(self, partition: int) -> KafkaHistory:
+        return KafkaHistory(partition, self._admin, reader_config(self._settings, self._bootstrap))
 
-    def _committed_offsets(self, numbers: Iterable[int]) -> list[TopicPartition]:
+    def _fetch_committed_offsets(self, partitions: Iterable[int]) -> list[TopicPartition]:
         # Fails with a clear error if an ACL is missing, whereas the consumer would just time out.
-        describe_group(self._admin, self._group)
-        places = [TopicPartition(topic, number) for number in numbers for topic in self._facts.input_topics]
+        fetch_group_description(self._admin, self._group)
+        topic_partitions = [
+            TopicPartition(topic, partition) for partition in partitions for topic in self._topic_metadata.input_topics
+        ]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
-        return fetch_committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), places)
+        return fetch_committed_offsets(
+            group_offsets_config(self._settings, self._bootstrap, stable=True), topic_partitions
+        )
 
-    def repair(self, partition: int | None, notify: Notify) -> list[Plan]:
+    def repair(self, partition: int | None, notify: Notify) -> list[RepairPlan]:
         """Repair one partition, or all of them, and return the plans.
 
         Raises LogError, before writing anything, if any of them cannot be repaired. Raises UsageError if a processor is
         running, and FencedError if one joins meanwhile or another repair starts.
         """
-        refuse_missing_rights(self._admin, "repair", self._settings.topic_prefix)
-        self._wait_until_empty(notify)
-        consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, SLOT))
+        require_acls(self._admin, "repair", self._settings.topic_prefix)
+        self._wait_for_empty_group(notify)
+        consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT))
         try:
-            membership = self._join(consumer)
-            plans = self.plans(partition)
-            refused = [f"partition {plan.number} {plan.sentences()[0]}" for plan in plans if plan.refusal is not None]
-            if refused:
-                raise LogError("; ".join(refused))
-            if any(plan.needed for plan in plans):
-                self._write(membership, plans)
+            group_metadata = self._join_group(consumer)
+            plans = self.build_plans(partition)
+            problems = [
+                f"partition {plan.partition} {plan.describe()[0]}"
+                for plan in plans
+                if plan.unrepairable_reason is not None
+            ]
+            if problems:
+                raise LogError("; ".join(problems))
+            if any(plan.is_needed for plan in plans):
+                self._apply_plans(group_metadata, plans)
             return plans
         finally:
             close_member(consumer)
 
-    def _wait_until_empty(self, notify: Notify) -> None:
+    def _wait_for_empty_group(self, notify: Notify) -> None:
         """Wait up to one session timeout, which is how long a crashed processor remains a member."""
-        deadline = time.monotonic() + self._settings.session_timeout_ms / 1000 + _ASK_EVERY_S
+        deadline = time.monotonic() + self._settings.session_timeout_ms / 1000 + _POLL_INTERVAL_S
         has_notified = False
-        while members := describe_group(self._admin, self._group).members:
-            named = ", ".join(sorted(map(slot_of, members)))
+        while members := fetch_group_description(self._admin, self._group).members:
+            member_names = ", ".join(sorted(map(get_member_name, members)))
             if time.monotonic() > deadline:
-                raise UsageError(f"the group {self._group} has members ({named}): stop every processor first")
+                raise UsageError(f"the group {self._group} has members ({member_names}): stop every processor first")
             if not has_notified:
-                notify(f"waiting until the group {self._group} has removed {named}")
+                notify(f"waiting until the group {self._group} has removed {member_names}")
                 has_notified = True
-            time.sleep(_ASK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
-    def _join(self, consumer: Consumer) -> Any:
+    def _join_group(self, consumer: Consumer) -> Any:
         """Join as the group's only member, without fetching, and return the group metadata.
 
         The metadata is captured at the first assignment. The consumer may later rejoin alongside a processor, so only
         that generation is known to own every partition.
         """
-        seats: list[tuple[int, Any]] = []
+        assignments: list[tuple[int, Any]] = []
 
         def on_assign(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            seats.append((len(get_owned_partitions(self._facts, partitions)), consumer.consumer_group_metadata()))
+            assignments.append(
+                (len(get_owned_partitions(self._topic_metadata, partitions)), consumer.consumer_group_metadata())
+            )
             consumer.assign([])
 
-        consumer.subscribe(list(self._facts.input_topics), on_assign=on_assign)
+        consumer.subscribe(list(self._topic_metadata.input_topics), on_assign=on_assign)
         deadline = time.monotonic() + _JOIN_TIMEOUT_S
-        while not seats:
+        while not assignments:
             if time.monotonic() > deadline:
                 raise ClusterError(f"the group {self._group} gave no partitions within {_JOIN_TIMEOUT_S:.0f} s")
             consumer.poll(0.1)
-        given, membership = seats[0]
-        if given != self._facts.partition_count:
+        assigned_count, group_metadata = assignments[0]
+        if assigned_count != self._topic_metadata.partition_count:
             raise FencedError("a processor has joined the group: stop every processor first")
-        return membership
+        return group_metadata
 
-    def _write(self, membership: Any, plans: list[Plan]) -> None:
+    def _apply_plans(self, group_metadata: Any, plans: list[RepairPlan]) -> None:
         """Apply the plans in Kafka transactions, which also commit the processor group's offsets."""
-        config = processor_producer_config(self._settings, self._bootstrap, SLOT)
+        config = processor_producer_config(self._settings, self._bootstrap, REPAIR_SLOT)
         transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
         transactions.start()
-        sink = ProducerSink(transactions, self._facts)
+        sink = ProducerSink(transactions, self._topic_metadata)
         try:
             for plan in plans:
-                if not plan.needed:
+                if not plan.is_needed:
                     continue
-                last = ""
+                offset_metadata = ""
                 if plan.recovered is not None:
-                    last = str(plan.recovered.state.head)
-                steps = self._planner.transactions(plan, self._history(plan.number), wall_clock_ms(), sink)
+                    offset_metadata = str(plan.recovered.state.head)
+                steps = self._planner.write_transactions(
+                    plan, self._open_history(plan.partition), wall_clock_ms(), sink
+                )
                 for next_offsets in steps:
-                    pairs = zip(self._facts.input_topics, next_offsets, strict=True)
-                    offsets = [TopicPartition(topic, plan.number, offset, last) for topic, offset in pairs]
-                    transactions.commit(offsets, membership)
+                    pairs = zip(self._topic_metadata.input_topics, next_offsets, strict=True)
+                    offsets = [
+                        TopicPartition(topic, plan.partition, offset, offset_metadata) for topic, offset in pairs
+                    ]
+                    transactions.commit(offsets, group_metadata)
         except (TransactionAbortedError, FencedError) as error:
             raise FencedError(
                 f"the repair was interrupted, because it has lost its place in the group ({error}). Partitions that it "

@@ -12,14 +12,14 @@ from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import fetch_processor_pid
-from epochfence.operations.repair import Plan, RepairPlanner, numbers_of
+from epochfence.operations.repair import RepairPlan, RepairPlanner, select_partitions
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_NO_GROUP = (0,) * len(INPUT_TOPICS)
+_NO_GROUP_OFFSETS = (0,) * len(INPUT_TOPICS)
 
 
 class FileRepairer:
@@ -30,50 +30,55 @@ class FileRepairer:
         self._prefix = settings.topic_prefix
         lookup = FileSchemaLookup(path)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
-        configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
+        parameters = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
         self._decoder = OutputDecoder(lookup)
         with LogFile(path, prefix=self._prefix) as log:
-            self._facts = log.topic_metadata
-        self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), self._decoder)
+            self._topic_metadata = log.topic_metadata
+        self._planner = RepairPlanner(self._topic_metadata, parameters, event_decoders(lookup), self._decoder)
 
-    def plans(self, partition: int | None = None) -> list[Plan]:
+    def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""
         with LogFile(self._path, prefix=self._prefix) as log:
-            return self._plans(log, partition)
+            return self._build_plans(log, partition)
 
-    def _plans(self, log: LogFile, partition: int | None) -> list[Plan]:
-        numbers = numbers_of(self._facts, partition)
-        return [self._planner.plan(number, FileHistory(number, log), _NO_GROUP) for number in numbers]
+    def _build_plans(self, log: LogFile, partition: int | None) -> list[RepairPlan]:
+        partitions = select_partitions(self._topic_metadata, partition)
+        return [
+            self._planner.plan(partition_id, FileHistory(partition_id, log), _NO_GROUP_OFFSETS)
+            for partition_id in partitions
+        ]
 
-    def repair(self, partition: int | None, notify: Callable[[str], None]) -> list[Plan]:
+    def repair(self, partition: int | None, notify: Callable[[str], None]) -> list[RepairPlan]:
         """Repair one partition, or all of them, and return the plans.
 
         Writes nothing if a processor is running (UsageError) or any partition cannot be repaired (LogError).
         """
         lock = ProcessorLock.try_acquire(self._path)
         if lock is None:
-            process = fetch_processor_pid(self._path)
-            raise UsageError(f"a processor decides on this log (process {process}): end the programs that use it first")
+            pid = fetch_processor_pid(self._path)
+            raise UsageError(f"a processor decides on this log (process {pid}): end the programs that use it first")
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
-                plans = self._plans(log, partition)
-                refused = [
-                    f"partition {plan.number} {plan.sentences()[0]}" for plan in plans if plan.refusal is not None
+                plans = self._build_plans(log, partition)
+                problems = [
+                    f"partition {plan.partition} {plan.describe()[0]}"
+                    for plan in plans
+                    if plan.unrepairable_reason is not None
                 ]
-                if refused:
-                    raise LogError("; ".join(refused))
+                if problems:
+                    raise LogError("; ".join(problems))
                 with log.transaction():
                     for plan in plans:
-                        if plan.needed:
-                            self._write(log, plan)
+                        if plan.is_needed:
+                            self._apply_plan(log, plan)
                 return plans
         finally:
             lock.release()
 
-    def _write(self, log: LogFile, plan: Plan) -> None:
+    def _apply_plan(self, log: LogFile, plan: RepairPlan) -> None:
         sink = _RepairSink(log, self._decoder)
-        for _ in self._planner.transactions(plan, FileHistory(plan.number, log), wall_clock_ms(), sink):
-            sink.write(plan.number)
+        for _ in self._planner.write_transactions(plan, FileHistory(plan.partition, log), wall_clock_ms(), sink):
+            sink.flush(plan.partition)
 
 
 class _RepairSink:
@@ -93,16 +98,16 @@ class _RepairSink:
         self._table.pop(key, None)
         self._table[key] = value
 
-    def write(self, number: int) -> None:
+    def flush(self, partition: int) -> None:
         """Write the buffered records in the caller's open transaction."""
         now_ms = wall_clock_ms()
-        end = self._log.end_offset("decisions", number)
+        end = self._log.end_offset("decisions", partition)
         rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]
-        self._log.append("decisions", number, rows)
-        written = [
+        self._log.append("decisions", partition, rows)
+        upserts = [
             parse_table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None
         ]
-        gone = [key for key, value in self._table.items() if value is None]
-        self._log.write_table(number, now_ms, written, gone)
+        deleted_keys = [key for key, value in self._table.items() if value is None]
+        self._log.write_table(partition, now_ms, upserts, deleted_keys)
         self._decisions = []
         self._table = {}

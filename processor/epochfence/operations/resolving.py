@@ -22,17 +22,17 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome, Verdict
 from epochfence.stories.closings import describe_closing
 
-_NAMED_TOOLS = 8
-_CLOSED_AT_ONCE = 100
-_MIN_SILENCE_MS = 10_000
-_MAX_SILENCE_MS = 60_000
-_SILENCE_PER_CALL_MS = 100
+_MAX_TOOLS_SHOWN = 8
+_CLOSE_BATCH_SIZE = 100
+_MIN_IDLE_TIMEOUT_MS = 10_000
+_MAX_IDLE_TIMEOUT_MS = 60_000
+_IDLE_TIMEOUT_PER_CALL_MS = 100
 """An agent prepares retried undos concurrently, so a larger batch delays even the first result."""
 
 OnDecision = Callable[[CommittedDecision], None]
 
 
-class Resolution(Enum):
+class ResolveAction(Enum):
     """How an operator resolves a call. Each value is the call's state immediately afterwards."""
 
     UNDO_AGAIN = State.BEING_UNDONE
@@ -40,32 +40,32 @@ class Resolution(Enum):
     KEEP = State.KEPT
 
     @property
-    def goal(self) -> State:
-        if self is Resolution.KEEP:
+    def final_state(self) -> State:
+        if self is ResolveAction.KEEP:
             return State.KEPT
         return State.UNDONE
 
-    def is_recorded_by(self, decision: Decision) -> bool:
+    def is_fulfilled_by(self, decision: Decision) -> bool:
         """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
-        if self is Resolution.UNDO_AGAIN:
+        if self is ResolveAction.UNDO_AGAIN:
             return is_request_fulfilled(decision, done=False)
-        return state_after(decision) is self.goal
+        return state_after(decision) is self.final_state
 
 
-class ResolvedCalls(NamedTuple):
+class BulkResolveResult(NamedTuple):
     """Call counts from `Resolver.resolve_all`."""
 
-    chosen: int
+    selected: int
     closed: int
     flagged: int
     """Calls that cannot be resolved, because they were decided under the legacy rules version 1."""
-    waiting: int
+    pending: int
     """Calls whose undo was dispatched but has not succeeded."""
-    refusals: list[str]
+    errors: list[str]
     """The reason for each call that could not be resolved."""
 
 
-def user_name() -> str:
+def get_user_name() -> str:
     """Return the user name to record in the log. Falls back to the uid, which may be unnamed in a container."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
@@ -73,28 +73,28 @@ def user_name() -> str:
         return f"with the user id {os.getuid()}"
 
 
-def explain_overtaking(last: Decision) -> str:
+def describe_conflict(decision: Decision) -> str:
     """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
-    if last.outcome is Outcome.OK and last.verdict is not Verdict.REJECT and not last.unsettled:
-        return f"call {last.call_id!r} was closed meanwhile: it was {describe_closing(last)}"
-    if last.orphaned_effect:
-        effect = "a late effect" if last.outcome is Outcome.SUCCESS else "an error with a possible effect"
-        return f"call {last.call_id!r} is not closed: its tool has just reported {effect}. Check the backend again"
-    return f"call {last.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
+    if decision.outcome is Outcome.OK and decision.verdict is not Verdict.REJECT and not decision.unsettled:
+        return f"call {decision.call_id!r} was closed meanwhile: it was {describe_closing(decision)}"
+    if decision.orphaned_effect:
+        effect = "a late effect" if decision.outcome is Outcome.SUCCESS else "an error with a possible effect"
+        return f"call {decision.call_id!r} is not closed: its tool has just reported {effect}. Check the backend again"
+    return f"call {decision.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
 
 
 def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
     """Raise UsageError if `--tool` is ambiguous, as when two agents have a tool with the same name."""
     tools = sorted({record.tool for record in calls})
     if len(tools) > 1:
-        named = ", ".join(tools[:_NAMED_TOOLS])
-        raise UsageError(f"--tool {name!r} fits {named}. Nothing was changed: name one of them")
+        tool_names = ", ".join(tools[:_MAX_TOOLS_SHOWN])
+        raise UsageError(f"--tool {name!r} fits {tool_names}. Nothing was changed: name one of them")
 
 
 class Resolver:
     """Applies one `Resolution` to calls, passing the resulting decisions to `on_decision` as they arrive."""
 
-    def __init__(self, operator: Operator, resolution: Resolution, note: str, on_decision: OnDecision) -> None:
+    def __init__(self, operator: Operator, resolution: ResolveAction, note: str, on_decision: OnDecision) -> None:
         self._operator = operator
         self._resolution = resolution
         self._note = note
@@ -103,20 +103,20 @@ class Resolver:
     async def resolve(self, call_id: str) -> Decision:
         """Resolve a call, or failing that its undo call, and return the final decision."""
         try:
-            return await self._resolve_exactly(call_id)
+            return await self._resolve_call(call_id)
         except (NothingToResolveError, NoSuchCallError) as error:
             # A successful call is rolled back by a separate undo call, which may be the one that was escalated.
             try:
-                return await self._resolve_exactly(undo_id(call_id))
+                return await self._resolve_call(undo_id(call_id))
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
 
     async def resolve_all(
         self,
         calls: Sequence[CallRecord],
-        without_undo: Container[str] = (),
+        tools_without_undo: Container[str] = (),
         on_progress: Callable[[int], None] = lambda handled: None,
-    ) -> ResolvedCalls:
+    ) -> BulkResolveResult:
         """Resolve the calls and wait for their undos. One call's error does not stop the others.
 
         Calls to `tools_without_undo` are escalated again if no compensator responds. `on_progress` receives the number
@@ -125,29 +125,29 @@ class Resolver:
         records = [record for record in calls if record.may_stand]
         handled = 0
         closed = 0
-        refusals = []
-        unanswered = []
-        async for resolved in self._each(records):
+        errors = []
+        to_escalate = []
+        async for resolved in self._resolve_many(records):
             handled += 1
             on_progress(handled)
             if resolved.newest is None:
-                refusals.append(resolved.why_not)
+                errors.append(resolved.why_not)
                 continue
             self._on_decision(resolved.newest)
             newest = resolved.newest.decision
             state = state_after(newest)
-            if state is self._resolution.goal:
+            if state is self._resolution.final_state:
                 closed += 1
-            elif state is State.KEPT or self._resolution is not Resolution.UNDO_AGAIN:
-                refusals.append(explain_overtaking(newest))
-            elif newest.tool in without_undo and state is State.BEING_UNDONE:
-                unanswered.append(newest)
-        for decision in unanswered:
+            elif state is State.KEPT or self._resolution is not ResolveAction.UNDO_AGAIN:
+                errors.append(describe_conflict(newest))
+            elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
+                to_escalate.append(newest)
+        for decision in to_escalate:
             await self._operator.leave_to_a_person(decision)
-        waiting = len(records) - closed - len(refusals)
-        return ResolvedCalls(len(calls), closed, len(calls) - len(records), waiting, refusals)
+        pending = len(records) - closed - len(errors)
+        return BulkResolveResult(len(calls), closed, len(calls) - len(records), pending, errors)
 
-    async def _resolve_exactly(self, call_id: str) -> Decision:
+    async def _resolve_call(self, call_id: str) -> Decision:
         last = None
         async for last in self._send(call_id):
             self._on_decision(last)
@@ -155,21 +155,25 @@ class Resolver:
         return last.decision
 
     def _send(self, call_id: str, reviewed: CallRecord | None = None) -> AsyncIterator[CommittedDecision]:
-        if self._resolution is Resolution.KEEP:
+        if self._resolution is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
-        if self._resolution is Resolution.DONE:
+        if self._resolution is ResolveAction.DONE:
             return self._operator.done(call_id, self._note, reviewed=reviewed)
         return self._operator.compensate_again(call_id)
 
-    def _each(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
-        if self._resolution is Resolution.UNDO_AGAIN:
-            silence_ms = min(max(len(records) * _SILENCE_PER_CALL_MS, _MIN_SILENCE_MS), _MAX_SILENCE_MS)
-            return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=silence_ms)
+    def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
+        if self._resolution is ResolveAction.UNDO_AGAIN:
+            idle_timeout_ms = min(
+                max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS
+            )
+            return self._operator.compensate_all_again(
+                [record.call_id for record in records], silence_ms=idle_timeout_ms
+            )
         return self._close_all(records)
 
     async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
-        for start in range(0, len(records), _CLOSED_AT_ONCE):
-            tasks = [asyncio.create_task(self._close(record)) for record in records[start : start + _CLOSED_AT_ONCE]]
+        for start in range(0, len(records), _CLOSE_BATCH_SIZE):
+            tasks = [asyncio.create_task(self._close(record)) for record in records[start : start + _CLOSE_BATCH_SIZE]]
             try:
                 for task in tasks:
                     yield await task

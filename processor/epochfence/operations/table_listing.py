@@ -13,28 +13,28 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
 
-Undos = Mapping[str, State]
+UndoStates = Mapping[str, State]
 """The state of each undo call, keyed by the undo's own call id."""
 
 
-def may_stand(record: CallRecord) -> bool:
+def may_have_effect(record: CallRecord) -> bool:
     """Return whether an aborted call's effect may still exist, including one that can no longer be undone."""
     return record.may_stand or record.has_flagged_effect
 
 
-def outcome_of(record: CallRecord, undos: Undos | None) -> State:
+def get_outcome(record: CallRecord, undo_states: UndoStates | None) -> State:
     """Return the call's state, taking its undo call into account.
 
     KEPT (aborted, but its effect was accepted) is treated like DONE. The record does not say whether a Fence or an
     operator kept the call, but only the former can have an undo call.
     """
-    own = state_of_record(record)
-    if not undos or own not in (State.DONE, State.KEPT):
-        return own
-    of_undo = undos.get(undo_id(record.call_id), State.FAILED)
-    if of_undo is State.FAILED:
-        return own
-    return state_after_rollback(of_undo)
+    state = state_of_record(record)
+    if not undo_states or state not in (State.DONE, State.KEPT):
+        return state
+    undo_state = undo_states.get(undo_id(record.call_id), State.FAILED)
+    if undo_state is State.FAILED:
+        return state
+    return state_after_rollback(undo_state)
 
 
 class TableFilter(NamedTuple):
@@ -43,14 +43,14 @@ class TableFilter(NamedTuple):
     status: Status | None = None
     outcome: State | None = None
     unsettled: bool = False
-    standing: bool = False
+    outstanding: bool = False
 
-    def fits(self, record: CallRecord, undos: Undos) -> bool:
+    def matches(self, record: CallRecord, undo_states: UndoStates) -> bool:
         return (
             self.status in (None, record.status)
             and (record.unsettled or not self.unsettled)
-            and (not self.standing or may_stand(record))
-            and (self.outcome is None or outcome_of(record, undos) is self.outcome)
+            and (not self.outstanding or may_have_effect(record))
+            and (self.outcome is None or get_outcome(record, undo_states) is self.outcome)
         )
 
 
@@ -62,28 +62,28 @@ class TableListing:
         self._address = address
         self._notify = notify
 
-    def survey(self) -> tuple[list[CallRecord], Undos]:
+    def scan_effects_and_undos(self) -> tuple[list[CallRecord], UndoStates]:
         """Return the calls whose effect may still exist, and the states of all undo calls.
 
         This needs a separate pass: only one partition is held in memory at a time, and an undo can be in any of them.
         """
-        partitions = self._read(lambda record: may_stand(record) or is_undo(record.call_id))
+        partitions = self._read(lambda record: may_have_effect(record) or is_undo(record.call_id))
         records = [record for partition in partitions for record in partition.calls()]
-        undos = {record.call_id: state_of_record(record) for record in records if is_undo(record.call_id)}
-        return list(filter(may_stand, records)), undos
+        undo_states = {record.call_id: state_of_record(record) for record in records if is_undo(record.call_id)}
+        return list(filter(may_have_effect, records)), undo_states
 
-    def partitions(self, wanted: TableFilter, undos: Undos) -> Iterator[TablePartition]:
+    def read_partitions(self, table_filter: TableFilter, undo_states: UndoStates) -> Iterator[TablePartition]:
         """Yield the partitions one at a time, with only their matching records."""
-        if wanted == TableFilter():
+        if table_filter == TableFilter():
             return self._read(None)
-        return self._read(lambda record: wanted.fits(record, undos))
+        return self._read(lambda record: table_filter.matches(record, undo_states))
 
-    def call(self, call_id: str) -> tuple[LocatedCall | None, Undos]:
+    def read_call_with_undo(self, call_id: str) -> tuple[LocatedCall | None, UndoStates]:
         call = read_call(self._settings, self._address, call_id, notify=self._notify)
         if call is None or state_of_record(call.record) not in (State.DONE, State.KEPT):
             return call, {}
         undo = read_call(self._settings, self._address, undo_id(call_id), notify=self._notify)
         return call, {} if undo is None else {undo.record.call_id: state_of_record(undo.record)}
 
-    def _read(self, wanted: Callable[[CallRecord], bool] | None) -> Iterator[TablePartition]:
-        return read_table(self._settings, self._address, predicate=wanted, notify=self._notify)
+    def _read(self, predicate: Callable[[CallRecord], bool] | None) -> Iterator[TablePartition]:
+        return read_table(self._settings, self._address, predicate=predicate, notify=self._notify)

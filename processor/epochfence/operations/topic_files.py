@@ -23,7 +23,7 @@ from epochfence.settings import Settings
 _KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 
 
-class WantedTopic(NamedTuple):
+class TopicDefinition(NamedTuple):
     """A topic to create. `name` includes the topic prefix."""
 
     name: str
@@ -33,53 +33,53 @@ class WantedTopic(NamedTuple):
     config: dict[str, str]
 
 
-def wanted_topics(
+def build_topic_definitions(
     settings: Settings, partitions: int, replication: int, *, outcomes: bool, decisions: bool = False
-) -> list[WantedTopic]:
+) -> list[TopicDefinition]:
     """Return the log's topics, plus the published ones selected by `outcomes` and `decisions`.
 
     Raises UsageError for an invalid setting or replication factor.
     """
     validate_replication(replication)
-    needs = TopicRequirements.from_settings(settings)
+    requirements = TopicRequirements.from_settings(settings)
     specs = list(load_topic_specs().values())
     if outcomes:
         specs.append(load_outcomes_spec())
     if decisions:
         specs.append(load_published_decisions_spec())
     return [
-        WantedTopic(
+        TopicDefinition(
             topic_name(settings.topic_prefix, spec.name),
             spec.doc,
             spec.partitions if spec.name == SCHEMAS else partitions,
             replication,
-            needs.build_config(spec, replication, minimal_size_limit=True),
+            requirements.build_config(spec, replication, minimal_size_limit=True),
         )
         for spec in specs
     ]
 
 
-def as_kafka_topics(topics: Sequence[WantedTopic], bootstrap_servers: str, command_config: str | None) -> str:
+def format_topic_commands(topics: Sequence[TopicDefinition], bootstrap_servers: str, command_config: str | None) -> str:
     """Return a shell script with one `kafka-topics` command per topic."""
-    program = ["kafka-topics", "--bootstrap-server", bootstrap_servers]
+    base_argv = ["kafka-topics", "--bootstrap-server", bootstrap_servers]
     if command_config:
-        program += ["--command-config", command_config]
+        base_argv += ["--command-config", command_config]
     script = ""
     for topic in topics:
-        words = [*program, "--create", "--if-not-exists", "--topic", topic.name]
-        words += ["--partitions", str(topic.partitions), "--replication-factor", str(topic.replication)]
-        words += [word for name, value in topic.config.items() for word in ("--config", f"{name}={value}")]
-        script += f"# {topic.doc}\n{shlex.join(words)}\n"
+        argv = [*base_argv, "--create", "--if-not-exists", "--topic", topic.name]
+        argv += ["--partitions", str(topic.partitions), "--replication-factor", str(topic.replication)]
+        argv += [arg for name, value in topic.config.items() for arg in ("--config", f"{name}={value}")]
+        script += f"# {topic.doc}\n{shlex.join(argv)}\n"
     return script
 
 
-def as_strimzi_topics(topics: Sequence[WantedTopic], cluster: str) -> str:
+def format_strimzi_topics(topics: Sequence[TopicDefinition], cluster: str) -> str:
     """Return YAML KafkaTopic resources in Strimzi's `v1` API (Strimzi 0.49 and newer)."""
     resources = [
         {
             "apiVersion": "kafka.strimzi.io/v1",
             "kind": "KafkaTopic",
-            "metadata": {"name": _kubernetes_name(topic.name), "labels": {"strimzi.io/cluster": cluster}},
+            "metadata": {"name": _to_kubernetes_name(topic.name), "labels": {"strimzi.io/cluster": cluster}},
             "spec": {
                 "topicName": topic.name,
                 "partitions": topic.partitions,
@@ -92,20 +92,20 @@ def as_strimzi_topics(topics: Sequence[WantedTopic], cluster: str) -> str:
     return yaml.safe_dump_all(resources, sort_keys=False, explicit_start=True)
 
 
-def _kubernetes_name(topic: str) -> str:
+def _to_kubernetes_name(topic: str) -> str:
     """Return a valid Kubernetes resource name. A sanitized name gets a hash suffix to stay unique."""
     if _KUBERNETES_NAME.fullmatch(topic):
         return topic
-    plain = re.sub("[^a-z0-9]+", "-", topic.lower()).strip("-")
-    return f"{plain}-{hashlib.sha256(topic.encode()).hexdigest()[:8]}"
+    slug = re.sub("[^a-z0-9]+", "-", topic.lower()).strip("-")
+    return f"{slug}-{hashlib.sha256(topic.encode()).hexdigest()[:8]}"
 
 
-def as_terraform(topics: Sequence[WantedTopic]) -> str:
+def format_terraform(topics: Sequence[TopicDefinition]) -> str:
     """Return `kafka_topic` resources for the Mongey/kafka provider."""
-    return "\n".join(map(_terraform_resource, topics))
+    return "\n".join(map(_format_terraform_resource, topics))
 
 
-def _terraform_resource(topic: WantedTopic) -> str:
+def _format_terraform_resource(topic: TopicDefinition) -> str:
     label = re.sub(r"^(?=\d)|[^A-Za-z0-9]", "_", topic.name)
     width = max(map(len, topic.config), default=0) + 2
     config = "".join(f"    {json.dumps(name):<{width}} = {json.dumps(value)}\n" for name, value in topic.config.items())

@@ -18,22 +18,22 @@ from typing import NamedTuple
 
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
-from epochfence.operations.watch_rejections import RejectionAlarm, RejectionWatch
-from epochfence.operations.watch_webhooks import AlarmSubject, NotTakenError, Receiver
+from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatcher
+from epochfence.operations.watch_webhooks import AlertSubject, NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.stories import Story
 from epochfence.system.backoff import backoff
 from epochfence.system.files import replace_file
 
-_RETRY_FIRST_S = 1.0
-_RETRY_MAX_S = 60.0
-_NO_CALL = "\0"
+_INITIAL_BACKOFF_S = 1.0
+_MAX_BACKOFF_S = 60.0
+_REJECTION_PREFIX = "\0"
 """Prefixes the pseudo call id of a rejected-input alert, which gets no all-clear. No real id starts with NUL."""
-_FAILURES_IN_A_ROW = 3
+_MAX_CONSECUTIVE_FAILURES = 3
 """After this many, the receiver is presumed down, and its remaining alerts wait for the next round."""
 
 
-class _Alarm(NamedTuple):
+class _AlertId(NamedTuple):
     """Identifies an alert. `incarnation` distinguishes reuses of a call id, and `since_ms` repeated escalations."""
 
     incarnation: int | None
@@ -41,15 +41,15 @@ class _Alarm(NamedTuple):
     call_id: str
 
     @classmethod
-    def of(cls, story: Story) -> "_Alarm":
-        return cls(story.incarnation, story.changed_at_ms, story.call_id)
+    def from_summary(cls, summary: Story) -> "_AlertId":
+        return cls(summary.incarnation, summary.changed_at_ms, summary.call_id)
 
     @classmethod
-    def of_rejections(cls, rejections: RejectionAlarm) -> "_Alarm":
-        return cls(None, rejections.hour_ms, _NO_CALL + " ".join(rejections.group.kind))
+    def from_rejections(cls, rejections: RejectionAlert) -> "_AlertId":
+        return cls(None, rejections.hour_ms, _REJECTION_PREFIX + " ".join(rejections.group.kind))
 
     @classmethod
-    def parse(cls, text: str) -> "_Alarm":
+    def parse(cls, text: str) -> "_AlertId":
         incarnation, since_ms, call_id = text.split(" ", 2)
         return cls(None if incarnation == "None" else int(incarnation), int(since_ms), call_id)
 
@@ -57,48 +57,50 @@ class _Alarm(NamedTuple):
         return f"{self.incarnation} {self.since_ms} {self.call_id}"
 
     @property
-    def call(self) -> tuple[str, int | None]:
+    def call_key(self) -> tuple[str, int | None]:
         return self.call_id, self.incarnation
 
 
-class _AlarmState(NamedTuple):
+class _AlertState(NamedTuple):
     """The content of the state file."""
 
-    told: set[_Alarm]
+    delivered: set[_AlertId]
     """Active alerts that all receivers have accepted."""
-    uncleared: set[_Alarm]
+    uncleared: set[_AlertId]
     """Alerts for which at least one receiver is still owed an all-clear."""
 
 
 class _ReceiverQueue:
     """The delivery and backoff state of one receiver."""
 
-    def __init__(self, receiver: Receiver, memory: _AlarmState) -> None:
+    def __init__(self, receiver: Receiver, state: _AlertState) -> None:
         self.receiver = receiver
-        self.told = set(memory.told)
-        known = memory.told | memory.uncleared
-        self.uncleared = {alarm.call: alarm for alarm in known if not alarm.call_id.startswith(_NO_CALL)}
-        self.failed: dict[_Alarm, float] = {}
+        self.delivered = set(state.delivered)
+        alerts = state.delivered | state.uncleared
+        self.uncleared = {alert.call_key: alert for alert in alerts if not alert.call_id.startswith(_REJECTION_PREFIX)}
+        self.failed_at_s: dict[_AlertId, float] = {}
         """When each message last failed. Failed messages are retried last, so that they cannot block the others."""
         self.failed_rounds = 0
-        self.next_at_s = 0.0
+        self.next_attempt_at_s = 0.0
 
-    def due(self, waiting: Mapping[_Alarm, AlarmSubject], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, AlarmSubject]:
+    def get_pending(
+        self, active: Mapping[_AlertId, AlertSubject], closed: Mapping[_AlertId, Story]
+    ) -> dict[_AlertId, AlertSubject]:
         """Return the undelivered messages. All-clears go first, because a new alert may reuse the call id."""
-        all_clears = {alarm: ended[alarm] for alarm in self.uncleared.values() if alarm in ended}
-        return all_clears | {alarm: story for alarm, story in waiting.items() if alarm not in self.told}
+        all_clears = {alert: closed[alert] for alert in self.uncleared.values() if alert in closed}
+        return all_clears | {alert: subject for alert, subject in active.items() if alert not in self.delivered}
 
-    def note_taken(self, alarm: _Alarm, story: AlarmSubject) -> None:
-        if isinstance(story, RejectionAlarm):
-            self.told.add(alarm)
-        elif story.state.is_open:
-            self.told.add(alarm)
-            self.uncleared[alarm.call] = alarm
+    def mark_delivered(self, alert: _AlertId, subject: AlertSubject) -> None:
+        if isinstance(subject, RejectionAlert):
+            self.delivered.add(alert)
+        elif subject.state.is_open:
+            self.delivered.add(alert)
+            self.uncleared[alert.call_key] = alert
         else:
-            self.uncleared.pop(alarm.call, None)
+            self.uncleared.pop(alert.call_key, None)
 
 
-class Alarms:
+class AlertDispatcher:
     """Delivers alerts, and optionally all-clears, to all receivers. Delivery problems are reported to `notify`.
 
     Raises UsageError if the state file cannot be read or written.
@@ -106,139 +108,147 @@ class Alarms:
 
     def __init__(
         self,
-        waiting: EscalatedCalls,
+        escalated: EscalatedCalls,
         receivers: Sequence[Receiver],
         state_file: Path | None,
         notify: Callable[[str], None],
         *,
         all_clear: bool = False,
-        rejections: RejectionWatch | None = None,
+        rejections: RejectionWatcher | None = None,
     ) -> None:
         self._rejections = rejections
-        self._waiting = waiting
-        self._file = state_file
+        self._escalated = escalated
+        self._state_file = state_file
         self._notify = notify
-        self._gives_all_clear = all_clear
+        self._sends_all_clear = all_clear
         if state_file is None:
-            self._saved = _AlarmState(set(), set())
+            self._saved_state = _AlertState(set(), set())
         else:
-            self._saved = _read(state_file)
-        self._queues = [_ReceiverQueue(receiver, self._saved) for receiver in receivers]
-        self._ended: dict[_Alarm, Story] = {}
-        self._seen_open: set[_Alarm] = set()
+            self._saved_state = _load_state(state_file)
+        self._queues = [_ReceiverQueue(receiver, self._saved_state) for receiver in receivers]
+        self._closed: dict[_AlertId, Story] = {}
+        self._still_open: set[_AlertId] = set()
         """Inactive alerts whose undo was being retried when last checked. Skipped until a new decision arrives."""
         # Fail before sending any alert if the file is not writable.
-        self._save(self._saved)
+        self._save_state(self._saved_state)
 
-    def tell(self, log_options: str = "", stopping: Callable[[], bool] = lambda: False) -> int:
+    def poll(self, log_options: str = "", should_stop: Callable[[], bool] = lambda: False) -> int:
         """Read new decisions and send the pending messages. Return how many remain undelivered.
 
         `log_options` holds the CLI options that select this log, for the commands suggested in alerts.
         """
-        self._waiting.refresh(self._look_again_at)
-        waiting: dict[_Alarm, AlarmSubject] = {_Alarm.of(story): story for story in self._waiting.summaries}
+        self._escalated.refresh(self._mark_for_recheck)
+        active: dict[_AlertId, AlertSubject] = {
+            _AlertId.from_summary(subject): subject for subject in self._escalated.summaries
+        }
         if self._rejections is not None:
-            waiting |= {_Alarm.of_rejections(each): each for each in self._rejections.refresh()}
-        if self._gives_all_clear:
-            self._find_ended(waiting)
-        for story in (*waiting.values(), *self._ended.values()):
-            story.log_options = log_options
+            active |= {_AlertId.from_rejections(rejection): rejection for rejection in self._rejections.refresh()}
+        if self._sends_all_clear:
+            self._refresh_closed(active)
+        for subject in (*active.values(), *self._closed.values()):
+            subject.log_options = log_options
         for queue in self._queues:
-            queue.told &= waiting.keys()
-            if time.monotonic() >= queue.next_at_s:
-                self._give(queue, queue.due(waiting, self._ended), stopping)
-            if not self._gives_all_clear:
+            queue.delivered &= active.keys()
+            if time.monotonic() >= queue.next_attempt_at_s:
+                self._deliver(queue, queue.get_pending(active, self._closed), should_stop)
+            if not self._sends_all_clear:
                 queue.uncleared.clear()
-        memory = _AlarmState(set(waiting).intersection(*(queue.told for queue in self._queues)), self._uncleared())
-        if memory != self._saved:
-            self._save(memory)
-        return len(waiting) - len(memory.told) + len(memory.uncleared & self._ended.keys())
+        state = _AlertState(
+            set(active).intersection(*(queue.delivered for queue in self._queues)), self._get_uncleared()
+        )
+        if state != self._saved_state:
+            self._save_state(state)
+        return len(active) - len(state.delivered) + len(state.uncleared & self._closed.keys())
 
-    def _uncleared(self) -> set[_Alarm]:
-        return {alarm for queue in self._queues for alarm in queue.uncleared.values()}
+    def _get_uncleared(self) -> set[_AlertId]:
+        return {alert for queue in self._queues for alert in queue.uncleared.values()}
 
-    def _look_again_at(self, call_id: str) -> None:
+    def _mark_for_recheck(self, call_id: str) -> None:
         """Handle a new decision on a call or its undo, which may have closed the call."""
-        self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
+        self._still_open -= {alert for alert in self._still_open if call_id in (alert.call_id, undo_id(alert.call_id))}
 
-    def _find_ended(self, waiting: Mapping[_Alarm, AlarmSubject]) -> None:
+    def _refresh_closed(self, active: Mapping[_AlertId, AlertSubject]) -> None:
         """Find out which alerted calls that are no longer escalated have been closed."""
-        still_waiting = {alarm.call for alarm in waiting}
-        left = {alarm for alarm in self._uncleared() if alarm.call not in still_waiting}
-        self._ended = {alarm: story for alarm, story in self._ended.items() if alarm in left}
-        self._seen_open &= left
-        unknown = left - self._ended.keys() - self._seen_open
-        if not unknown:
+        active_calls = {alert.call_key for alert in active}
+        inactive = {alert for alert in self._get_uncleared() if alert.call_key not in active_calls}
+        self._closed = {alert: summary for alert, summary in self._closed.items() if alert in inactive}
+        self._still_open &= inactive
+        unchecked = inactive - self._closed.keys() - self._still_open
+        if not unchecked:
             return
-        read = self._waiting.read_summaries({alarm.call_id for alarm in unknown}, min(a.since_ms for a in unknown))
-        stories = {(story.call_id, story.incarnation): story for story in read}
-        for alarm in unknown:
-            story = stories.get(alarm.call)
-            if story is None:
-                self._drop(alarm)
-            elif story.state.is_open:
-                self._seen_open.add(alarm)
+        summaries = self._escalated.read_summaries(
+            {alert.call_id for alert in unchecked}, min(a.since_ms for a in unchecked)
+        )
+        summary_by_call = {(summary.call_id, summary.incarnation): summary for summary in summaries}
+        for alert in unchecked:
+            summary = summary_by_call.get(alert.call_key)
+            if summary is None:
+                self._drop(alert)
+            elif summary.state.is_open:
+                self._still_open.add(alert)
             else:
-                self._ended[alarm] = story
+                self._closed[alert] = summary
 
-    def _drop(self, alarm: _Alarm) -> None:
-        self._notify(f"call {alarm.call_id!r} gets no all-clear: its decisions are not in the log any more")
+    def _drop(self, alert: _AlertId) -> None:
+        self._notify(f"call {alert.call_id!r} gets no all-clear: its decisions are not in the log any more")
         for queue in self._queues:
-            queue.uncleared.pop(alarm.call, None)
+            queue.uncleared.pop(alert.call_key, None)
 
-    def _give(self, queue: _ReceiverQueue, due: Mapping[_Alarm, AlarmSubject], stopping: Callable[[], bool]) -> None:
+    def _deliver(
+        self, queue: _ReceiverQueue, pending: Mapping[_AlertId, AlertSubject], should_stop: Callable[[], bool]
+    ) -> None:
         """Send the pending messages to one receiver, backing off exponentially after a failed round."""
-        queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
-        in_a_row = 0
-        taken = 0
-        why = ""
-        for alarm in sorted(due, key=lambda alarm: queue.failed.get(alarm, 0)):
-            if in_a_row >= _FAILURES_IN_A_ROW or stopping():
+        queue.failed_at_s = {alert: at_s for alert, at_s in queue.failed_at_s.items() if alert in pending}
+        consecutive_failures = 0
+        delivered_count = 0
+        last_error = ""
+        for alert in sorted(pending, key=lambda alert: queue.failed_at_s.get(alert, 0)):
+            if consecutive_failures >= _MAX_CONSECUTIVE_FAILURES or should_stop():
                 break
             try:
-                queue.receiver(due[alarm])
+                queue.receiver(pending[alert])
             except NotTakenError as error:
-                in_a_row += 1
-                why = str(error)
-                queue.failed[alarm] = time.monotonic()
+                consecutive_failures += 1
+                last_error = str(error)
+                queue.failed_at_s[alert] = time.monotonic()
             else:
-                in_a_row = 0
-                taken += 1
+                consecutive_failures = 0
+                delivered_count += 1
                 queue.failed_rounds = 0
-                queue.note_taken(alarm, due[alarm])
-        delay_s = backoff(queue.failed_rounds, _RETRY_FIRST_S, _RETRY_MAX_S) if why else 0.0
-        queue.failed_rounds = queue.failed_rounds + 1 if why else 0
-        queue.next_at_s = time.monotonic() + delay_s
-        if why:
-            self._notify(f"{why}. Calls that it has not taken yet: {len(due) - taken:,}")
+                queue.mark_delivered(alert, pending[alert])
+        delay_s = backoff(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S) if last_error else 0.0
+        queue.failed_rounds = queue.failed_rounds + 1 if last_error else 0
+        queue.next_attempt_at_s = time.monotonic() + delay_s
+        if last_error:
+            self._notify(f"{last_error}. Calls that it has not taken yet: {len(pending) - delivered_count:,}")
 
-    def _save(self, memory: _AlarmState) -> None:
-        if self._file is not None:
+    def _save_state(self, state: _AlertState) -> None:
+        if self._state_file is not None:
             try:
-                replace_file(self._file, json.dumps(_as_json(memory)), durable=True)
+                replace_file(self._state_file, json.dumps(_state_to_json(state)), durable=True)
             except OSError as error:
-                raise UsageError(f"cannot write {self._file}: {error.strerror}") from None
-        self._saved = memory
+                raise UsageError(f"cannot write {self._state_file}: {error.strerror}") from None
+        self._saved_state = state
 
 
-def _as_json(memory: _AlarmState) -> dict[str, list[str]]:
-    content = {"told": sorted(map(str, memory.told))}
-    if memory.uncleared - memory.told:
-        content["uncleared"] = sorted(map(str, memory.uncleared - memory.told))
+def _state_to_json(state: _AlertState) -> dict[str, list[str]]:
+    content = {"told": sorted(map(str, state.delivered))}
+    if state.uncleared - state.delivered:
+        content["uncleared"] = sorted(map(str, state.uncleared - state.delivered))
     return content
 
 
-def _read(path: Path) -> _AlarmState:
+def _load_state(path: Path) -> _AlertState:
     """Load the state file, treating a missing one as empty. Raises UsageError if it is unreadable or invalid."""
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:
         content = json.loads(path.read_bytes() or b'{"told": []}')
-        return _AlarmState(
-            set(map(_Alarm.parse, content["told"])), set(map(_Alarm.parse, content.get("uncleared", ())))
+        return _AlertState(
+            set(map(_AlertId.parse, content["told"])), set(map(_AlertId.parse, content.get("uncleared", ())))
         )
     except FileNotFoundError:
-        return _AlarmState(set(), set())
+        return _AlertState(set(), set())
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):

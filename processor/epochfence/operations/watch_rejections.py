@@ -16,13 +16,13 @@ from epochfence.stories.rejections import RejectionKind
 from epochfence.system.clock import wall_clock_ms
 
 _HOUR_MS = 3_600_000
-_REMEMBERED_MS = 24 * _HOUR_MS
-_OFFSETS_AT_START = 5_000
-_LOOK_EVERY_S = 3.0
+_RETENTION_MS = 24 * _HOUR_MS
+_INITIAL_LOOKBACK_OFFSETS = 5_000
+_POLL_INTERVAL_S = 3.0
 
 
 @dataclass
-class RejectionAlarm:
+class RejectionAlert:
     """An alert for one kind of rejection. Mimics a call summary (`Story`), so receivers can treat both alike."""
 
     group: RejectionGroup
@@ -59,33 +59,33 @@ class RejectionAlarm:
 
     def to_json(self) -> dict[str, Any]:
         """Include every field of a call alert, the only format that receivers written up to 0.4.0 know."""
-        at_ms = self.group.newest.timestamp_ms
-        state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": at_ms, "changed_at_ms": at_ms}
+        timestamp_ms = self.group.newest.timestamp_ms
+        state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": timestamp_ms, "changed_at_ms": timestamp_ms}
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
         return Story(self.call_id).to_json() | state | shared | self.group.to_json()
 
 
-class RejectionWatch:
+class RejectionWatcher:
     """Tails the log for rejections, starting near its end. Use it only from the thread that owns `log`."""
 
-    def __init__(self, archive: Archive) -> None:
-        self._archive = archive
+    def __init__(self, log: Archive) -> None:
+        self._log = log
         self._positions: dict[tuple[str, int], int] = {}
         self._groups: dict[RejectionKind, RejectionGroup] = {}
-        self._next_look_s = 0.0
+        self._next_poll_s = 0.0
 
-    def refresh(self) -> list[RejectionAlarm]:
+    def refresh(self) -> list[RejectionAlert]:
         """Poll the log if due, and return an alert for each kind seen in the last day. Raises ClusterError."""
-        if time.monotonic() >= self._next_look_s:
-            self._read_on()
-            self._next_look_s = time.monotonic() + _LOOK_EVERY_S
-        oldest_ms = wall_clock_ms() - _REMEMBERED_MS
-        self._groups = {kind: group for kind, group in self._groups.items() if group.newest.timestamp_ms > oldest_ms}
-        return [RejectionAlarm(group) for group in self._groups.values()]
+        if time.monotonic() >= self._next_poll_s:
+            self._read_new_rejections()
+            self._next_poll_s = time.monotonic() + _POLL_INTERVAL_S
+        cutoff_ms = wall_clock_ms() - _RETENTION_MS
+        self._groups = {kind: group for kind, group in self._groups.items() if group.newest.timestamp_ms > cutoff_ms}
+        return [RejectionAlert(group) for group in self._groups.values()]
 
-    def _read_on(self) -> None:
-        for place, (earliest, end) in fetch_offset_ranges(self._archive).items():
-            start = max(earliest, self._positions.get(place, end - _OFFSETS_AT_START))
-            for rejected in read_rejected(self._archive, {place: Bounds(start, end)}):
-                add_to_groups(self._groups, rejected, self._archive.facts.partition_count)
-            self._positions[place] = end
+    def _read_new_rejections(self) -> None:
+        for topic_partition, (earliest, end) in fetch_offset_ranges(self._log).items():
+            start = max(earliest, self._positions.get(topic_partition, end - _INITIAL_LOOKBACK_OFFSETS))
+            for rejected in read_rejected(self._log, {topic_partition: Bounds(start, end)}):
+                add_to_groups(self._groups, rejected, self._log.facts.partition_count)
+            self._positions[topic_partition] = end

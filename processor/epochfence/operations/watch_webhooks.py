@@ -17,14 +17,14 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.operations.watch_rejections import RejectionAlarm
+from epochfence.operations.watch_rejections import RejectionAlert
 from epochfence.stories import Story
 from epochfence.text.printable import printable
 
-RECEIVER_S = 30.0
+RECEIVER_TIMEOUT_S = 30.0
 
-AlarmSubject = Story | RejectionAlarm
-Receiver = Callable[[AlarmSubject], None]
+AlertSubject = Story | RejectionAlert
+Receiver = Callable[[AlertSubject], None]
 """Delivers one alert, or raises NotTakenError."""
 
 
@@ -32,29 +32,33 @@ class NotTakenError(EpochfenceError):
     """An alert could not be delivered. The message omits the webhook's URL, which is a secret."""
 
 
-def alarm_type(story: AlarmSubject) -> str:
-    if isinstance(story, RejectionAlarm):
+def get_alert_type(subject: AlertSubject) -> str:
+    if isinstance(subject, RejectionAlert):
         return "rejected_inputs"
-    if story.state.is_open:
+    if subject.state.is_open:
         return "attention"
     return "all_clear"
 
 
-def alarm_text(story: AlarmSubject) -> str:
-    if alarm_type(story) != "all_clear":
-        return str(story)
-    return f"All clear. {story}"
+def format_alert_text(subject: AlertSubject) -> str:
+    if get_alert_type(subject) != "all_clear":
+        return str(subject)
+    return f"All clear. {subject}"
 
 
-def alarm_json(story: AlarmSubject) -> bytes:
+def encode_alert_json(subject: AlertSubject) -> bytes:
     """Encode the alert as one line of JSON, without the call's arguments or result."""
     # Escape "<", because chat apps display `text` and interpret <...> as a mention or link.
-    fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
-    fields["dedup_key"] = story.dedup_key
+    fields = {
+        "type": get_alert_type(subject),
+        "text": format_alert_text(subject).replace("<", "&lt;"),
+        **subject.to_json(),
+    }
+    fields["dedup_key"] = subject.dedup_key
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
-class Command:
+class CommandReceiver:
     """Runs a shell command per alert. Alert data goes only to stdin and the environment, to prevent injection."""
 
     def __init__(self, command: str) -> None:
@@ -62,33 +66,33 @@ class Command:
             raise UsageError("the command for alerts is empty")
         self._command = command
 
-    def __call__(self, story: AlarmSubject) -> None:
-        texts = {
-            "TYPE": alarm_type(story),
-            "ID": story.call_id,
-            "DEDUP_KEY": story.dedup_key,
-            "TOOL": story.tool,
-            "CONVERSATION": story.conversation or "",
-            "CAUSE": story.cause,
-            "COMMAND": story.command or "",
-            "TEXT": alarm_text(story),
+    def __call__(self, subject: AlertSubject) -> None:
+        fields = {
+            "TYPE": get_alert_type(subject),
+            "ID": subject.call_id,
+            "DEDUP_KEY": subject.dedup_key,
+            "TOOL": subject.tool,
+            "CONVERSATION": subject.conversation or "",
+            "CAUSE": subject.cause,
+            "COMMAND": subject.command or "",
+            "TEXT": format_alert_text(subject),
         }
-        variables = os.environ | {f"CALL_{name}": printable(text)[:10_000] for name, text in texts.items()}
+        env = os.environ | {f"CALL_{name}": printable(text)[:10_000] for name, text in fields.items()}
         try:
-            running = subprocess.Popen(
-                self._command, shell=True, env=variables, stdin=subprocess.PIPE, stdout=2, start_new_session=True
+            process = subprocess.Popen(
+                self._command, shell=True, env=env, stdin=subprocess.PIPE, stdout=2, start_new_session=True
             )
         except OSError as error:
             raise NotTakenError(f"the command cannot be started: {error.strerror}") from None
         try:
-            running.communicate(alarm_json(story), RECEIVER_S)
+            process.communicate(encode_alert_json(subject), RECEIVER_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             with suppress(ProcessLookupError):
-                os.killpg(running.pid, signal.SIGKILL)
-            running.communicate()
-            raise NotTakenError(f"the command was ended after {RECEIVER_S:.0f} s") from None
-        if running.returncode:
-            raise NotTakenError(f"the command ended with the code {running.returncode}")
+                os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
+            raise NotTakenError(f"the command was ended after {RECEIVER_TIMEOUT_S:.0f} s") from None
+        if process.returncode:
+            raise NotTakenError(f"the command ended with the code {process.returncode}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
@@ -98,24 +102,26 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         return None
 
 
-class Webhook:
+class WebhookReceiver:
     """POSTs each alert as JSON. Any 2xx response counts as delivered."""
 
     def __init__(self, url: str) -> None:
         try:
             parts = urlsplit(url)
-            fits = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+            is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
         except ValueError:
-            fits = False
-        if not fits or not url.isascii() or not url.isprintable() or " " in url or "@" in parts.netloc:
+            is_valid = False
+        if not is_valid or not url.isascii() or not url.isprintable() or " " in url or "@" in parts.netloc:
             raise UsageError("the webhook must be an address with http:// or https://, without a user and password")
         self._url = url
         self._opener = urllib.request.build_opener(_NoRedirect)
 
-    def __call__(self, story: AlarmSubject) -> None:
+    def __call__(self, subject: AlertSubject) -> None:
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:
-            self._opener.open(urllib.request.Request(self._url, alarm_json(story), headers), timeout=RECEIVER_S).close()
+            self._opener.open(
+                urllib.request.Request(self._url, encode_alert_json(subject), headers), timeout=RECEIVER_TIMEOUT_S
+            ).close()
         except urllib.error.HTTPError as error:
             error.close()
             raise NotTakenError(f"the webhook answered {error.code}") from None

@@ -108,7 +108,7 @@ class PublisherCluster:
         monkeypatch.setattr(topic_facts, "PartitionCountResolver", self._pinned_count)
         monkeypatch.setattr(publisher, "ensure_outcomes_topic", lambda *_: self._provide(OUTCOMES))
         monkeypatch.setattr(decision_topics, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))
-        monkeypatch.setattr(publisher, "serving", self._serving)
+        monkeypatch.setattr(publisher, "serve_status", self._serving)
 
     def _sleep(self, seconds):
         self.request("sleep")
@@ -126,7 +126,7 @@ class PublisherCluster:
 
     def _serving(self, statuses, *arguments):
         self.statuses = statuses
-        return status.serving(statuses, *arguments)
+        return status.serve_status(statuses, *arguments)
 
     # ---- topics ----
 
@@ -234,7 +234,9 @@ class PublisherCluster:
     def lag(self):
         """The running publisher's lag in offsets, for each partition."""
         (reported,) = self.statuses
-        reported.note_ends({number: len(self.partition(DECISIONS, number).records) for _, number in reported.places})
+        reported.record_end_offsets(
+            {number: len(self.partition(DECISIONS, number).records) for _, number in reported.topic_partitions}
+        )
         *_, family = reported.collect()
         return [sample.value for sample in family.samples]
 

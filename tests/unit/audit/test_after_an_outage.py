@@ -12,7 +12,7 @@ from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange, format_timestamp
 from epochfence.cli.decisions import format_decision_warnings
 from epochfence.console.groups import merge_other_problems
-from epochfence.operations.resolving import explain_overtaking
+from epochfence.operations.resolving import describe_conflict
 from epochfence.protocol.conventions.remarks import Why, event_id
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories import Story
@@ -53,7 +53,7 @@ def test_a_late_error_is_not_called_an_effect(archive, audit, orphans):
     archive.say(result(1, Outcome.UNKNOWN, **names))
 
     late = archive.decisions()[-1]
-    for text in (explain_decision(late), format_decision_warnings(late), explain_overtaking(late)):
+    for text in (explain_decision(late), format_decision_warnings(late), describe_conflict(late)):
         assert "possible" in text
     report = " ".join(audit("report", "--calls").out.split())
     for claim in ("a late effect", "report an effect", "a success came", "an effect came"):

@@ -10,7 +10,7 @@ from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render.timeline import page
 from epochfence.audit.search import find_calls
 from epochfence.audit.stories import read_summaries
-from epochfence.operations.publishing.records import OutcomeRecords
+from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.stories import State
 from tests.support.logs.doubts import staged
 
@@ -36,7 +36,7 @@ def log():
 @pytest.mark.parametrize("call_id", ENDS)
 def test_the_story_the_timeline_and_the_published_record_say_who_has_ended_the_doubt(log, call_id):
     (story,) = read_summaries(log, [call_id])
-    record = json.loads(OutcomeRecords(10_000).value(story))
+    record = json.loads(OutcomeRecordEncoder(10_000).encode(story))
     assert (story.headline, record["kept_by"], record["finished_by"]) == ENDS[call_id]
     assert f">{story.headline}</span>" in page(read_timeline(log, call_id))
     assert story.command is None

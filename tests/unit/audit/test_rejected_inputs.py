@@ -10,9 +10,9 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
-from epochfence.operations.watch import Alarms
-from epochfence.operations.watch_rejections import RejectionWatch
-from epochfence.operations.watch_webhooks import alarm_json
+from epochfence.operations.watch import AlertDispatcher
+from epochfence.operations.watch_rejections import RejectionWatcher
+from epochfence.operations.watch_webhooks import encode_alert_json
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories import Story
@@ -127,15 +127,15 @@ def test_watch_raises_one_alarm_an_hour_also_across_restarts(tmp_path):
     for hours_ago, alarms in ((2, 1), (2, 1), (1, 2)):
         archive.now_ms = (wall_clock_ms() // 3_600_000 - hours_ago) * 3_600_000
         archive.say(LOST)
-        waiting, rejected = EscalatedCalls(archive), RejectionWatch(archive)
-        assert not Alarms(
+        waiting, rejected = EscalatedCalls(archive), RejectionWatcher(archive)
+        assert not AlertDispatcher(
             waiting, [told.append], tmp_path / "state", notes.append, all_clear=True, rejections=rejected
-        ).tell()
+        ).poll()
         assert (len(told), notes) == (alarms, [])
     expected = {"type": "rejected_inputs", "reason": "WRONG_INCARNATION", "sender": "gateway", "call_id": "7"}
-    assert json.loads(alarm_json(told[0])).items() > expected.items()
-    of_a_call = json.loads(alarm_json(Story("7")))
-    assert json.loads(alarm_json(told[0])).keys() > of_a_call.keys(), "a receiver may read any field of a call"
+    assert json.loads(encode_alert_json(told[0])).items() > expected.items()
+    of_a_call = json.loads(encode_alert_json(Story("7")))
+    assert json.loads(encode_alert_json(told[0])).keys() > of_a_call.keys(), "a receiver may read any field of a call"
 
 
 def test_the_processors_log_is_rate_limited_and_loses_no_count():

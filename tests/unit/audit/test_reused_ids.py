@@ -77,10 +77,10 @@ async def test_the_record_of_an_id_is_its_newest_call_whose_effect_stands(shop, 
     for name, batches in enumerate([[decided], [[one] for one in undos_first], [[one] for one in undos_last]]):
         records = []
         for batch in batches:  # each after a restart
-            with OutcomeStore(tmp_path / str(name), "topics", keeps_answers=False) as store:
-                store.take(batch, {})
-                due = store.due(100)
-                store.published(due)
+            with OutcomeStore(tmp_path / str(name), "topics", stores_results=False) as store:
+                store.apply_decisions(batch, {})
+                due = store.load_due(100)
+                store.mark_published(due)
             records += filter(None, [due.get(call_id)])
         assert (records[-1].incarnation, records[-1].state) == (incarnations[chosen], STATES[endings[chosen]])
         if endings[0] == "done":

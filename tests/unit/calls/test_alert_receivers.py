@@ -4,7 +4,7 @@ from functools import partial
 
 from epochfence.calls.alert_deduplication import fingerprint_callback
 from epochfence.clients.attention import with_all_clear
-from epochfence.operations.watch_webhooks import Command
+from epochfence.operations.watch_webhooks import CommandReceiver
 
 
 def receivers():
@@ -12,7 +12,7 @@ def receivers():
         return lambda story: print(channel, story)
 
     lambdas = [lambda story: print("page"), lambda story: print("mail")]
-    bound = [make(channel) for make in (to, partial(partial, print), Command) for channel in ("page", "mail")]
+    bound = [make(channel) for make in (to, partial(partial, print), CommandReceiver) for channel in ("page", "mail")]
     return [print, *lambdas, *bound, *(with_all_clear(function, print) for function in bound)]
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.call_view.view import CallView
 from epochfence.clients.operator import Operator
-from epochfence.operations.resolving import Resolution, Resolver
+from epochfence.operations.resolving import ResolveAction, Resolver
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, state_after
 from epochfence.testing import MemoryCluster, run
@@ -62,14 +62,14 @@ def test_a_retry_of_the_undo_reports_the_state_at_once(stage, state):
 
 @pytest.mark.parametrize("stage", [reported, escalated])
 @pytest.mark.parametrize("state", [State.UNDONE, State.KEPT])
-@pytest.mark.parametrize("resolution", [Resolution.DONE, Resolution.KEEP])
+@pytest.mark.parametrize("resolution", [ResolveAction.DONE, ResolveAction.KEEP])
 def test_closing_by_hand_agrees_with_the_timeline(stage, state, resolution):
     async def scene():
         async with overtaken(stage, state) as (operator, call_id, log):
             shown = []
             last = await Resolver(operator, resolution, "", shown.append).resolve(call_id)
             decisions = await decisions_of(log, call_id, lambda found: all(one.decision in found for one in shown))
-        assert resolution.is_recorded_by(last) == (CallView.of(call_id, decisions).state is resolution.goal)
+        assert resolution.is_fulfilled_by(last) == (CallView.of(call_id, decisions).state is resolution.final_state)
         assert state_after(last) is state
 
     run(scene())

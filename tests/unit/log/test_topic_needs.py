@@ -18,7 +18,7 @@ from epochfence.log.kafka.options import admin_config, open_client
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
-from epochfence.operations.doctor_cluster_requirements import examine_requests
+from epochfence.operations.doctor_cluster_requirements import check_api_versions
 from epochfence.settings import load_settings
 
 
@@ -115,8 +115,8 @@ def test_a_setting_of_a_single_broker(name, value, topics, said):
 
 
 def test_a_service_without_transactions_is_named():
-    (finding,) = examine_requests({22: 4, 28: 3, 11: 9, 3: 12})
-    assert "does not offer transactions" in finding.sentence
+    (finding,) = check_api_versions({22: 4, 28: 3, 11: 9, 3: 12})
+    assert "does not offer transactions" in finding.message
 
 
 def printed(*options, **variables):

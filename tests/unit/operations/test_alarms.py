@@ -7,8 +7,8 @@ import pytest
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
 from epochfence.operations import watch as alarms
-from epochfence.operations.watch import Alarms
-from epochfence.operations.watch_webhooks import NotTakenError, alarm_json
+from epochfence.operations.watch import AlertDispatcher
+from epochfence.operations.watch_webhooks import NotTakenError, encode_alert_json
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import Why
@@ -24,7 +24,7 @@ class Pager:
     def __call__(self, story):
         if self.is_away:
             raise NotTakenError("away")
-        message = json.loads(alarm_json(story))
+        message = json.loads(encode_alert_json(story))
         self.got.append((message["type"], message["call_id"], message["outcome"]))
 
 
@@ -32,19 +32,19 @@ ALARM = ("attention", "7", "needs a person")
 
 
 def watcher(log, *pagers, state=None, all_clear=True):
-    return Alarms(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear)
+    return AlertDispatcher(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear)
 
 
 @pytest.mark.parametrize("all_clear", [True, False])
 def test_a_late_answer_that_the_fence_keeps_gives_an_all_clear_on_request(all_clear):
     log, pager = MemoryArchive(), Pager()
     call, watching = escalated(log, "7", finishes=True), watcher(log, pager, all_clear=all_clear)
-    watching.tell()
+    watching.poll()
     call.succeeds(FinishedBy.LATE_ANSWER).times_out(2, Cause.OPERATOR, Why.LATE_ANSWER)
-    watching.tell()
+    watching.poll()
     assert pager.got == [ALARM]
     call.fence_keeps(3)
-    assert (watching.tell(), watching.tell()) == (0, 0)
+    assert (watching.poll(), watching.poll()) == (0, 0)
     assert pager.got == [ALARM, ("all_clear", "7", "kept")][: 1 + all_clear]
 
 
@@ -54,22 +54,22 @@ def test_two_alarms_of_a_call_that_is_taken_back_get_one_all_clear_across_restar
     undo = escalated(log, undo_id("7"))
     steps = [lambda: undo.times_out(2, Cause.OPERATOR), lambda: undo.undo_fails(3)]
     for step in (*steps, lambda: undo.times_out(3, Cause.OPERATOR), lambda: undo.ok(4), str, str):
-        watcher(log, pager, state=tmp_path / "state").tell()
+        watcher(log, pager, state=tmp_path / "state").poll()
         step()
     assert pager.got == [ALARM, ALARM, ("all_clear", "7", "undone")]
     assert json.loads((tmp_path / "state").read_text()) == {"told": []}
 
 
 def test_a_receiver_that_is_away_gets_its_all_clear_later_and_the_other_gets_it_once(monkeypatch):
-    monkeypatch.setattr(alarms, "_RETRY_FIRST_S", 0)
+    monkeypatch.setattr(alarms, "_INITIAL_BACKOFF_S", 0)
     log, pagers = MemoryArchive(), (Pager(), Pager())
     call, watching = escalated(log, "7"), watcher(log, *pagers)
-    watching.tell()
+    watching.poll()
     call.person_keeps(2)
     pagers[0].is_away = True
-    assert (watching.tell(), watching.tell()) == (1, 1)
+    assert (watching.poll(), watching.poll()) == (1, 1)
     pagers[0].is_away = False
-    assert watching.tell() == 0
+    assert watching.poll() == 0
     assert pagers[0].got == pagers[1].got == [ALARM, ("all_clear", "7", "kept")]
 
 

@@ -13,11 +13,11 @@ from epochfence.log.kafka.open_transactions import (
     _build_open_transaction,
     translate_security_config,
 )
-from epochfence.operations.consumer_group_lag import Offsets
-from epochfence.operations.doctor import _not_ready
-from epochfence.operations.doctor_cluster_health import _copies, _internal_topics
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.doctor_open_transactions import examine_transactions
+from epochfence.operations.consumer_group_lag import InputOffsets
+from epochfence.operations.doctor import _check_readiness
+from epochfence.operations.doctor_cluster_health import _check_internal_topics, _check_replicas
+from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
+from epochfence.operations.doctor_open_transactions import check_transactions
 from epochfence.settings import Settings
 
 
@@ -43,11 +43,11 @@ def topic(name: str, leader: int, replicas: list[int], in_sync: list[int]) -> To
 def test_copies_that_are_away(
     leader: int, replicas: list[int], in_sync: list[int], kinds: list[tuple[Severity, DiagnosisKind]]
 ) -> None:
-    findings = list(_copies(topic("p.decisions", leader, replicas, in_sync), "p."))
+    findings = list(_check_replicas(topic("p.decisions", leader, replicas, in_sync), "p."))
     assert [(finding.severity, finding.kind) for finding in findings] == kinds
     for finding in findings:
-        assert finding.about == "p.decisions[0]"
-        assert "broker" in finding.sentence
+        assert finding.subject == "p.decisions[0]"
+        assert "broker" in finding.message
 
 
 @pytest.mark.parametrize(("brokers", "copies", "wrong"), [(1, 1, 0), (3, 3, 0), (3, 1, 1), (5, 2, 1)])
@@ -56,11 +56,11 @@ def test_kafkas_own_topics_need_copies_where_there_are_brokers_for_them(brokers:
     metadata.brokers = {number: BrokerMetadata() for number in range(brokers)}
     of_kafka = topic("__transaction_state", 0, list(range(copies)), list(range(copies)))
     metadata.topics = {"__transaction_state": of_kafka}
-    assert len(list(_internal_topics(metadata))) == wrong
+    assert len(list(_check_internal_topics(metadata))) == wrong
 
 
 NOW_MS = time.time_ns() // 1_000_000
-OFFSETS = {("p.results", 1): Offsets(0, 5, 7, 90)}
+OFFSETS = {("p.results", 1): InputOffsets(0, 5, 7, 90)}
 
 
 def open_(age_s: float, *, hanging: bool = False, start: int = 7) -> OpenTransaction:
@@ -89,11 +89,11 @@ def test_transactions(
 ) -> None:
     # Ages are counted to now, and this file may have been read long ago.
     monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
-    findings = list(examine_transactions(before, after, OFFSETS))
+    findings = list(check_transactions(before, after, OFFSETS))
     assert [(finding.severity, finding.kind) for finding in findings] == kinds
     for finding in findings:
-        assert "producer 1003" in finding.sentence
-        assert "last stable offset 7, high watermark 90" in finding.sentence
+        assert "producer 1003" in finding.message
+        assert "last stable offset 7, high watermark 90" in finding.message
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,9 @@ def test_an_abort_is_named_only_where_it_discards_no_commit(
 ) -> None:
     monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
     one = open_(age_s, hanging=True)._replace(transactional_id=name, state=state)
-    (finding,) = examine_transactions([one], [one], OFFSETS)
+    (finding,) = check_transactions([one], [one], OFFSETS)
     command = "`kafka-transactions.sh abort --topic p.results --partition 1 --start-offset 7`"
-    assert (command in finding.sentence, "Do not abort it" in finding.sentence) == (is_named, not is_named)
+    assert (command in finding.message, "Do not abort it" in finding.message) == (is_named, not is_named)
 
 
 @pytest.mark.parametrize(("began_ms", "is_named"), [(990, True), (1_000, False), (2_000, False)])
@@ -128,21 +128,21 @@ def test_the_abort_of_a_later_transaction_says_nothing_about_one_that_hangs(bega
     one = _build_open_transaction(
         SimpleNamespace(topic="p.results", partition=1), producer, {1003: "id"}, {"id": last}, True
     )
-    (finding,) = examine_transactions([one], [one], OFFSETS)
-    assert ("kafka-transactions.sh abort" in finding.sentence) == is_named
+    (finding,) = check_transactions([one], [one], OFFSETS)
+    assert ("kafka-transactions.sh abort" in finding.message) == is_named
 
 
 def test_the_worst_comes_first_and_a_note_alone_is_well() -> None:
     note = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "transactions", "not asked")
     warning = Diagnosis(Severity.WARNING, DiagnosisKind.CLOCK, "broker 1", "ahead")
     critical = Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", "none")
-    examination = Examination("b")
+    examination = DoctorReport("b")
     examination.add([note])
-    assert examination.well
+    assert examination.is_healthy
     examination.add([warning])
     examination.add([critical])
     assert examination.findings == [critical, warning, note]
-    assert not examination.well
+    assert not examination.is_healthy
     assert [finding["severity"] for finding in examination.to_json()["findings"]] == ["CRITICAL", "WARNING", "NOTE"]
 
 
@@ -168,7 +168,7 @@ def test_security_settings_are_translated_and_one_that_cannot_be_is_said_by_name
 
 
 def test_a_finding_that_may_cost_money_comes_before_an_equally_bad_one() -> None:
-    examination = Examination("here")
+    examination = DoctorReport("here")
     money = Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, "p.epoch-table", "charge")
     controller = Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "", "none")
     seen_to = money._replace(severity=Severity.NOTE)
@@ -179,5 +179,5 @@ def test_a_finding_that_may_cost_money_comes_before_an_equally_bad_one() -> None
 
 def test_a_worker_on_any_free_port_is_not_reported_as_silent() -> None:
     with mock.patch("urllib.request.urlopen", side_effect=ConnectionRefusedError):
-        assert list(_not_ready(Settings(metrics_address="127.0.0.1:9464"), {"main-0"}))
-        assert not list(_not_ready(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))
+        assert list(_check_readiness(Settings(metrics_address="127.0.0.1:9464"), {"main-0"}))
+        assert not list(_check_readiness(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))

@@ -12,7 +12,7 @@ from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_file import import_to_file
-from epochfence.operations.import_writer import WriteMode, write_steps
+from epochfence.operations.import_writer import WriteMode, plan_write_steps
 from epochfence.wire.codec import NoLookup, encode_body
 from epochfence.wire.schemas import load_schema
 from tests.support.logs.builders import call, result
@@ -25,13 +25,13 @@ def test_every_record_gets_its_offset():
         records = [LogRecord(offset, 5, b"k", b"v") for offset in compress(range(9), present)]
         if present[:2] == (0, 1):
             with pytest.raises(UsageError, match="cannot get its offset 1"):
-                list(write_steps(records, 0))
+                list(plan_write_steps(records, 0))
             continue
         partition = []
-        for mode, record, offsets in write_steps(records, 0):
+        for mode, record, offsets in plan_write_steps(records, 0):
             assert offsets[0] == len(partition)
             partition += [None if mode is WriteMode.ABORTED else record] * len(offsets)
-            partition += [] if mode is WriteMode.PLAIN else [None]
+            partition += [] if mode is WriteMode.NON_TRANSACTIONAL else [None]
         assert [record._replace(offset=at) for at, record in enumerate(partition) if record] == records
 
 

@@ -73,7 +73,7 @@ def test_the_options_reach_the_publisher(run, monkeypatch, tmp_path, options, ex
         command.publisher, "publish_topics", lambda *arguments: chosen.append(arguments[2]) or {"topic": 0}
     )
     run(options)
-    usual = PublisherOptions(state_folder=tmp_path / "epochfence/publish", metrics_address=None)
+    usual = PublisherOptions(state_directory=tmp_path / "epochfence/publish", metrics_address=None)
     assert chosen == [usual._replace(**expected)]
 
 

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.operations.publishing.decision_positions import Position, PositionFile, TopicIds, choose_position
-from epochfence.operations.publishing.decision_records import DecisionRecords
+from epochfence.operations.publishing.decision_positions import PositionFile, PublishPosition, TopicIds, choose_position
+from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
 from epochfence.protocol.conventions.remarks import event_id
 from epochfence.protocol.decisions import Dispatch, about_no_record
 from epochfence.protocol.events import Input
@@ -39,8 +39,8 @@ DECISION = replace(
 
 def published(decision, max_bytes=1_000_000, *, with_bodies):
     """The key and the fields, which must be the same in both formats."""
-    key, as_json = DecisionRecords(max_bytes, with_bodies=with_bodies).encode(decision, 2, 99)
-    avro_key, as_avro = DecisionRecords(max_bytes, 7, with_bodies=with_bodies).encode(decision, 2, 99)
+    key, as_json = DecisionRecordEncoder(max_bytes, with_bodies=with_bodies).encode(decision, 2, 99)
+    avro_key, as_avro = DecisionRecordEncoder(max_bytes, 7, with_bodies=with_bodies).encode(decision, 2, 99)
     assert (avro_key, as_avro[:5]) == (key, b"\0\0\0\0\7")
     assert json.loads(as_json) == fastavro.schemaless_reader(io.BytesIO(as_avro[5:]), SCHEMA)
     assert len(key) + max(len(as_json), len(as_avro)) <= max_bytes
@@ -92,12 +92,12 @@ def test_a_record_that_is_too_large_is_truncated(field):
     ],
 )
 def test_the_position_never_passes_a_decision_that_the_topic_may_lack(in_topic, in_file, was_written, expected):
-    in_topic, in_file = (position and Position(*position) for position in (in_topic, in_file))
+    in_topic, in_file = (position and PublishPosition(*position) for position in (in_topic, in_file))
     assert choose_position(in_topic, in_file, was_written=was_written) == expected
 
 
 def test_the_file_serves_one_process_and_one_pair_of_topics(tmp_path):
-    ids, positions = TopicIds("a", "b"), {3: Position(5, 8, 5)}
+    ids, positions = TopicIds("a", "b"), {3: PublishPosition(5, 8, 5)}
     file = PositionFile(tmp_path / "state")
     file.save(ids, positions)
     assert (file.load(ids), file.load(TopicIds("a", "c"))) == (positions, {})
@@ -134,7 +134,7 @@ def test_the_topic_is_printed_only_on_request():
 @pytest.mark.parametrize("schema_id", [None, 0])
 def test_a_record_is_truncated_if_key_and_value_are_one_byte_too_large(schema_id):
     def encode(max_bytes):
-        return DecisionRecords(max_bytes, schema_id, with_bodies=True).encode(DECISION, 2, 99)
+        return DecisionRecordEncoder(max_bytes, schema_id, with_bodies=True).encode(DECISION, 2, 99)
 
     key, value = encode(1_000_000)
     assert value.startswith(b"{" if schema_id is None else bytes(5))

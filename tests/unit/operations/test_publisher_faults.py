@@ -267,4 +267,4 @@ def test_it_publishes_to_a_topic_whose_settings_it_may_not_see(kafka, topic):
 
 @pytest.mark.parametrize(("setting", "limit"), [(None, 1_000_000), (2**20 - 1, 2**20 - 1), (2**20 + 1, 2**20)])
 def test_a_record_leaves_room_for_its_framing_and_stays_below_one_mebibyte(setting, limit):
-    assert target.record_limit(setting) == limit - 4_096
+    assert target.get_max_record_bytes(setting) == limit - 4_096

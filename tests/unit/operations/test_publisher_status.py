@@ -28,9 +28,9 @@ def clock(monkeypatch):
 @pytest.fixture
 def status(clock):
     status = module.PublisherStatus()
-    status.note_start("decisions", {0: 0})
+    status.record_start("decisions", {0: 0})
     assert not status.ready().ok
-    status.note_published({})
+    status.record_published({})
     return status
 
 
@@ -42,25 +42,25 @@ def lag(status):
 def test_a_publisher_that_keeps_up_with_steady_traffic_has_a_short_lag(status, clock):
     for second in range(1, 100):
         clock.now_s = second
-        status.note_published({0: 100 * second - 5})
-        status.note_ends({0: 100 * second})
+        status.record_published({0: 100 * second - 5})
+        status.record_end_offsets({0: 100 * second})
     assert lag(status) == (5, 1)
     assert status.ready().ok
 
 
 def test_decisions_that_are_read_lag_until_their_outcomes_are_written(status, clock):
     status.record_failure("no WRITE")
-    status.note_start("decisions", {0: 3})
+    status.record_start("decisions", {0: 3})
     clock.now_s = 200
-    status.note_ends({0: 3})
+    status.record_end_offsets({0: 3})
     assert (lag(status), status.ready().body["why"]) == ((3, 200), ["no WRITE"])
-    status.note_published({0: 3})
-    status.note_ends({0: 3})
+    status.record_published({0: 3})
+    status.record_end_offsets({0: 3})
     assert (lag(status), status.ready().ok) == ((0, 0), True)
 
 
 def test_a_silent_cluster_fails_readiness_and_only_a_stuck_loop_fails_liveness(status, clock):
-    status.note_ends({0: 0})
+    status.record_end_offsets({0: 0})
     clock.now_s = 400
     assert not status.live().ok
     status.with_heartbeat(lambda: False)()
@@ -71,11 +71,11 @@ def test_only_a_chosen_port_that_is_taken_stops_the_start(status, monkeypatch, c
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = f"127.0.0.1:{other.getsockname()[1]}"
         monkeypatch.setattr(module, "DEFAULT_ADDRESS", taken)
-        with module.serving([status], load_settings(), taken, None):
+        with module.serve_status([status], load_settings(), taken, None):
             assert "no metrics" in caplog.text
         with (
             pytest.raises(UsageError, match="--metrics-address"),
-            module.serving([status], load_settings(), taken, taken),
+            module.serve_status([status], load_settings(), taken, taken),
         ):
             pass
 
@@ -83,7 +83,7 @@ def test_only_a_chosen_port_that_is_taken_stops_the_start(status, monkeypatch, c
 @pytest.mark.parametrize(("after_s", "good"), [(300, True), (300.1, False)])
 def test_a_loop_may_pause_for_five_minutes(status, clock, after_s, good):
     clock.now_s = after_s
-    status.note_ends({0: 0})
+    status.record_end_offsets({0: 0})
     assert (status.live().ok, status.live().body["live"]) == (good, good)
     assert (status.ready().ok, status.ready().body["ready"]) == (good, good)
 
@@ -91,39 +91,39 @@ def test_a_loop_may_pause_for_five_minutes(status, clock, after_s, good):
 @pytest.mark.parametrize(("after_s", "good"), [(30, True), (30.1, False)])
 def test_the_cluster_may_be_silent_for_thirty_seconds(status, clock, after_s, good):
     clock.now_s = 100
-    status.note_ends({0: 4})
+    status.record_end_offsets({0: 4})
     clock.now_s += after_s
     assert (status.ready().ok, lag(status)[0]) == (good, 4 if good else None)
 
 
 def test_lag_is_never_negative_and_does_not_grow_by_reading_again(status):
-    status.note_published({0: 9})
-    status.note_published({0: 2})
-    status.note_ends({0: 8})
+    status.record_published({0: 9})
+    status.record_published({0: 2})
+    status.record_end_offsets({0: 8})
     assert lag(status) == (0, 0)
 
 
 def test_lag_grows_while_one_partition_is_stuck(status, clock):
-    status.note_start("decisions", {0: 0, 1: 0})
+    status.record_start("decisions", {0: 0, 1: 0})
     for second in range(10):
         clock.now_s = second
-        status.note_ends({0: 0, 1: 1})
+        status.record_end_offsets({0: 0, 1: 1})
     assert lag(status) == (1, 9)
 
 
 def test_lag_is_the_real_delay_of_a_publisher_that_stays_behind(status, clock):
     for second in range(1, 100):
         clock.now_s = second
-        status.note_published({0: second - 5})
-        status.note_ends({0: second})
+        status.record_published({0: second - 5})
+        status.record_end_offsets({0: second})
     assert 5 <= lag(status)[1] < 10
 
 
 def test_lag_grows_after_a_failure_until_it_has_caught_up(status, clock):
     status.record_failure("down")
-    status.note_published({0: 5}, is_caught_up=False)
+    status.record_published({0: 5}, is_caught_up=False)
     clock.now_s = 20
-    status.note_ends({0: 5})
+    status.record_end_offsets({0: 5})
     assert (lag(status), status.ready().body["why"]) == ((0, 20), ["down"])
 
 
@@ -146,12 +146,12 @@ def get(caplog):
 def test_a_probe_fails_if_it_fails_for_either_topic(clock, get, healthy):
     def recover(status):
         status.with_heartbeat(lambda: False)()
-        status.note_published({})
-        status.note_ends({})
+        status.record_published({})
+        status.record_end_offsets({})
         return get("/live")[0], get("/ready")[0]
 
     statuses = [module.PublisherStatus(name, name) for name in "ab"]
-    with module.serving(statuses, load_settings(), BOOTSTRAP, "127.0.0.1:0"):
+    with module.serve_status(statuses, load_settings(), BOOTSTRAP, "127.0.0.1:0"):
         assert (get("/live")[0], get("/ready")[0]) == (200, 503)
         clock.now_s = 301
         assert recover(statuses[healthy]) == (503, 503)
@@ -169,7 +169,7 @@ def test_both_topics_have_metrics_until_an_error_ends_the_server_and_its_threads
     expected = {f"epochfence_publisher_{topic}{line}" for topic in ("", "decisions_") for line in lines}
     before = set(threading.enumerate())
 
-    @module.serving(kafka.statuses, load_settings(), BOOTSTRAP, "127.0.0.1:0")
+    @module.serve_status(kafka.statuses, load_settings(), BOOTSTRAP, "127.0.0.1:0")
     def scrape_and_fail():
         until(lambda: expected <= set(get("/metrics")[1].splitlines()), "both topics show their lag")
         raise ClusterError("down")
@@ -182,7 +182,7 @@ def test_both_topics_have_metrics_until_an_error_ends_the_server_and_its_threads
 
 def test_an_empty_address_serves_nothing(status, monkeypatch):
     monkeypatch.setattr(module, "StatusServer", lambda *_: pytest.fail("it binds a port"))
-    with module.serving([status], load_settings(), BOOTSTRAP, ""):
+    with module.serve_status([status], load_settings(), BOOTSTRAP, ""):
         pass
 
 
@@ -198,10 +198,10 @@ def test_the_ends_are_asked_for_again_after_any_failure(clock, monkeypatch, erro
     def rounds():
         yield False
         assert clients.mock_calls == [], "it has no partitions to ask about yet"
-        status.note_start("decisions", {0: 2})
+        status.record_start("decisions", {0: 2})
         yield from [False] * 4
         yield True
 
-    module._ask_for_ends(status, load_settings(), BOOTSTRAP, Mock(wait=Mock(side_effect=rounds())))
+    module._poll_end_offsets(status, load_settings(), BOOTSTRAP, Mock(wait=Mock(side_effect=rounds())))
     assert lag(status)[0] == 3
     clients.close_admin.assert_called_once_with("admin")

@@ -14,7 +14,7 @@ from epochfence.engine.recovery_at_start import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
 from epochfence.log.interface import TopicFacts
-from epochfence.operations.repair import DeletedInputs, Plan, RepairPlanner
+from epochfence.operations.repair import DeletedInputs, RepairPlan, RepairPlanner
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
@@ -72,14 +72,14 @@ def a_log() -> GappedLog:
 
 def plan_for(
     log: GappedLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP, named_seq: int | None = None
-) -> Plan:
+) -> RepairPlan:
     return RepairPlanner(facts, Parameters(), event_decoders(NoLookup()), OUTPUTS).plan(0, log, group, named_seq)
 
 
-def do(log: GappedLog, plan: Plan, crash_after: int | None = None) -> list[list[int]]:
+def do(log: GappedLog, plan: RepairPlan, crash_after: int | None = None) -> list[list[int]]:
     planner = RepairPlanner(FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS)
     offsets = []
-    for count, next_offsets in enumerate(planner.transactions(plan, log, NOW_MS, log), 1):
+    for count, next_offsets in enumerate(planner.write_transactions(plan, log, NOW_MS, log), 1):
         log.commit()
         offsets.append(next_offsets)
         if count == crash_after:
@@ -99,10 +99,10 @@ def sound(log: GappedLog) -> dict[str, int]:
 def test_where_nothing_is_refused_nothing_is_done() -> None:
     log = a_log()
     plan = plan_for(log, group=(3, 2, 0, 0))
-    assert (plan.needed, plan.refusal) == (False, None)
-    assert plan.sentences() == ["nothing to repair"]
+    assert (plan.is_needed, plan.unrepairable_reason) == (False, None)
+    assert plan.describe() == ["nothing to repair"]
     log.topics[FACTS.table_topic].clear()  # a start makes it anew by itself
-    assert not plan_for(log).needed
+    assert not plan_for(log).is_needed
 
 
 # ---- a gap --------------------------------------------------------------------------------------------------------
@@ -115,7 +115,7 @@ def test_a_gap_is_refused_then_accepted_and_named_and_what_lies_behind_it_is_dec
         start(log)
     plan = plan_for(log)
     assert plan.gaps == [DeletedInputs(CALLS, 3, 3)]
-    assert "tool-calls from offset 3 to 3 are lost" in plan.sentences()[0]
+    assert "tool-calls from offset 3 to 3 are lost" in plan.describe()[0]
     before = len(log.decisions())
     assert do(log, plan) == [[4, 2, 0, 0]]
     (said,) = log.decisions()[before:]
@@ -128,7 +128,7 @@ def test_a_gap_is_refused_then_accepted_and_named_and_what_lies_behind_it_is_dec
     assert (said.seq, said.input.topic, said.input.offset) == (before + 1, CALLS, 3)
     assert said.checkpoint is not None
     assert [position.next_offset for position in said.checkpoint.inputs] == [4, 2, 0, 0]
-    assert not plan_for(log).needed
+    assert not plan_for(log).is_needed
     decide(log)
     counts = sound(log)
     assert counts["repairs"] == 1
@@ -297,7 +297,7 @@ def test_a_start_makes_a_table_anew_whose_checkpoint_no_sealed_decision_carries(
     log.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.checkpoint(value), **changes)))
     log.commit()
     plan = plan_for(log, named_seq=0)
-    assert (plan.needed, plan.refusal) == (False, None)
+    assert (plan.is_needed, plan.unrepairable_reason) == (False, None)
     assert plan.recovered is not None
     assert plan.recovered.rewrite is not None
     assert plan.recovered.rewrite.records["stranger"] is None
@@ -339,8 +339,8 @@ def test_damage_that_cannot_be_repaired_is_refused_even_beside_other_damage(
     if also is not None:
         also(log)
     plan = plan_for(log, named_seq=8)
-    assert plan.refusal is not None
-    assert plan.sentences() == [f"cannot be repaired: {plan.refusal}"]
+    assert plan.unrepairable_reason is not None
+    assert plan.describe() == [f"cannot be repaired: {plan.unrepairable_reason}"]
 
 
 def test_lost_decisions_are_not_passed_over_with_a_table_that_cannot_be_read() -> None:
@@ -349,8 +349,8 @@ def test_lost_decisions_are_not_passed_over_with_a_table_that_cannot_be_read() -
     del log.topics[FACTS.decisions_topic][5:]
     no_checkpoint_at_all(log)
     plan = plan_for(log, group=(5, 2, 1, 0))
-    assert plan.refusal is not None
-    assert "the group's offset is 5, but the decisions end at 3" in plan.refusal
+    assert plan.unrepairable_reason is not None
+    assert "the group's offset is 5, but the decisions end at 3" in plan.unrepairable_reason
 
 
 @pytest.mark.parametrize(
@@ -368,8 +368,8 @@ def test_lost_decisions_are_not_passed_over_with_a_table_that_cannot_be_read() -
 )
 def test_other_topics_than_those_that_were_decided_are_never_accepted(facts: TopicFacts) -> None:
     plan = plan_for(a_log(), facts)
-    assert plan.refusal is not None
-    assert "another topic_prefix" in plan.refusal or "into new topics" in plan.refusal
+    assert plan.unrepairable_reason is not None
+    assert "another topic_prefix" in plan.unrepairable_reason or "into new topics" in plan.unrepairable_reason
 
 
 def test_the_judge_sees_a_repair_that_passes_over_what_is_there() -> None:

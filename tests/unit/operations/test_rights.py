@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.log.kafka.acls_by_role import ROLES, Acl, get_required_acls
-from epochfence.operations.acls import principals_of, roles_named
+from epochfence.operations.acls import parse_principals, parse_roles
 
 
 @pytest.fixture(autouse=True)
@@ -95,15 +95,15 @@ def test_json_is_a_right_a_line() -> None:
 
 
 def test_principals_are_assigned_to_their_roles() -> None:
-    assert principals_of(["planner"], []) == {"planner": ["User:planner"]}
-    assert principals_of(["planner"], ["User:CN=a,O=b", "c"]) == {"planner": ["User:CN=a,O=b", "User:c"]}
-    both = principals_of(["planner", "gateway"], ["gateway=g"])
+    assert parse_principals(["planner"], []) == {"planner": ["User:planner"]}
+    assert parse_principals(["planner"], ["User:CN=a,O=b", "c"]) == {"planner": ["User:CN=a,O=b", "User:c"]}
+    both = parse_principals(["planner", "gateway"], ["gateway=g"])
     assert both == {"planner": ["User:planner"], "gateway": ["User:g"]}
     for wrong in ("g", "admin=g", "gateway="):
         with pytest.raises(UsageError, match=wrong):
-            principals_of(["planner", "gateway"], [wrong])
+            parse_principals(["planner", "gateway"], [wrong])
     with pytest.raises(UsageError, match=r"no role boss.*planner"):
-        roles_named(["boss"])
+        parse_roles(["boss"])
 
 
 def test_a_principal_with_two_roles_is_one_strimzi_user_with_the_rights_of_both() -> None:

@@ -47,7 +47,7 @@ from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
-from epochfence.operations.watch_webhooks import Command
+from epochfence.operations.watch_webhooks import CommandReceiver
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
@@ -76,7 +76,7 @@ class _AlertCommand:
 
     async def __call__(self, summary: Story) -> None:
         if self.command is not None:
-            await in_thread(Command(self.command), summary)
+            await in_thread(CommandReceiver(self.command), summary)
 
 
 class ProxyFence(SessionFence):

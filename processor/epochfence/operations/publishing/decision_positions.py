@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from epochfence.errors import StoreError, UsageError
 from epochfence.logger import Log
-from epochfence.operations.publishing.state_files import warn_of_other_log
+from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 
@@ -31,7 +31,7 @@ class TopicIds(NamedTuple):
     target: str
 
 
-class Position(NamedTuple):
+class PublishPosition(NamedTuple):
     """A partition's newest published or skipped decision. It is known to be committed, so reading can start there."""
 
     seq: int
@@ -40,36 +40,38 @@ class Position(NamedTuple):
     """The seq of the newest published decision. 0 if there is none."""
 
 
-def position_header(ids: TopicIds, seq: int, offset: int) -> list[tuple[str, Any]]:
+def build_position_header(ids: TopicIds, seq: int, offset: int) -> list[tuple[str, Any]]:
     return [(POSITION_HEADER, f"{ids.source} {ids.target} {seq} {offset}")]
 
 
-def parse_position_header(message: Message) -> tuple[TopicIds, Position] | None:
+def parse_position_header(message: Message) -> tuple[TopicIds, PublishPosition] | None:
     """Parse a record's position header. Return None if another producer wrote the record."""
     headers: dict[str, Any] = dict(message.headers() or ())
     try:
         source, target, seq, offset = (headers.get(POSITION_HEADER) or b"").decode().split(" ")
-        return TopicIds(source, target), Position(int(seq), int(offset), int(seq))
+        return TopicIds(source, target), PublishPosition(int(seq), int(offset), int(seq))
     except ValueError:
         return None
 
 
-def choose_position(in_topic: Position | None, in_file: Position | None, *, was_written: bool) -> Position | None:
+def choose_position(
+    topic_position: PublishPosition | None, file_position: PublishPosition | None, *, was_written: bool
+) -> PublishPosition | None:
     """Return the position to resume after, or None to start from the beginning of the log.
 
     `was_written` says whether the published partition has ever held a record. The file is ignored if it refers to a
     record that the topic has lost from its tail, which a power failure on a single broker can cause.
     """
-    if in_file is None:
-        return in_topic
-    if in_topic is None:
-        return in_file if was_written or in_file.published_seq == 0 else None
-    if in_file.published_seq > in_topic.seq:
-        return in_topic
-    return max(in_topic, in_file)
+    if file_position is None:
+        return topic_position
+    if topic_position is None:
+        return file_position if was_written or file_position.published_seq == 0 else None
+    if file_position.published_seq > topic_position.seq:
+        return topic_position
+    return max(topic_position, file_position)
 
 
-_CONTENT = TypeAdapter(tuple[TopicIds, dict[int, Position], str])
+_FILE_FORMAT = TypeAdapter(tuple[TopicIds, dict[int, PublishPosition], str])
 """(topic ids, positions by partition, topic prefix)."""
 
 
@@ -91,22 +93,22 @@ class PositionFile:
     def close(self) -> None:
         self._lock.close()
 
-    def load(self, ids: TopicIds) -> dict[int, Position]:
+    def load(self, ids: TopicIds) -> dict[int, PublishPosition]:
         """Return the positions by partition, or {} if the file is missing, corrupt or for other topics."""
         try:
-            stored_ids, positions, prefix = _CONTENT.validate_json(self.path.read_bytes())
+            stored_ids, positions, prefix = _FILE_FORMAT.validate_json(self.path.read_bytes())
         except FileNotFoundError:
             return {}
         except (OSError, ValidationError):
             log.warning("the state file cannot be read, and is ignored", state=str(self.path))
             return {}
         if (prefix, stored_ids.source) != (self._prefix, ids.source):
-            warn_of_other_log(self.path)
+            warn_state_reset(self.path)
             return {}
         return positions if stored_ids == ids else {}
 
-    def save(self, ids: TopicIds, positions: dict[int, Position]) -> None:
+    def save(self, ids: TopicIds, positions: dict[int, PublishPosition]) -> None:
         try:
-            replace_file(self.path, _CONTENT.dump_json((ids, positions, self._prefix)).decode(), private=True)
+            replace_file(self.path, _FILE_FORMAT.dump_json((ids, positions, self._prefix)).decode(), private=True)
         except OSError as error:
             raise StoreError(f"cannot write {self.path}: {error}. Name another file with --state") from None

@@ -28,17 +28,17 @@ from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Log
 from epochfence.operations.publishing.decision_positions import (
-    Position,
     PositionFile,
-    position_header,
+    PublishPosition,
+    build_position_header,
 )
-from epochfence.operations.publishing.decision_records import DecisionRecords
-from epochfence.operations.publishing.decision_topics import DecisionTopics, Start
+from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
+from epochfence.operations.publishing.decision_topics import DecisionTopics, ResumeState
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
-from epochfence.operations.publishing.target import register_schema, require_rights
+from epochfence.operations.publishing.target import register_schema, require_publisher_acls
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
@@ -46,7 +46,7 @@ from epochfence.wire.data_files import published_decision_schema_text
 
 log = Log()
 
-_SAVE_EVERY_S = 2.0
+_SAVE_INTERVAL_S = 2.0
 
 
 class DecisionPublisher:
@@ -57,7 +57,7 @@ class DecisionPublisher:
         settings: Settings,
         bootstrap: str,
         options: PublisherOptions,
-        stopping: Callable[[], bool],
+        should_stop: Callable[[], bool],
         stack: ExitStack,
         *,
         status: PublisherStatus,
@@ -66,66 +66,70 @@ class DecisionPublisher:
         self._settings = settings
         self._bootstrap = bootstrap
         self._options = options
-        self._stopping = stopping
+        self._should_stop = should_stop
         self._status = status
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
-        require_rights(admin, prefix, unused_topics=[OUTCOMES])
+        require_publisher_acls(admin, prefix, unused_topics=[OUTCOMES])
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
-        self._topics = DecisionTopics(settings, bootstrap, admin, stopping, is_avro=options.is_avro)
+        self._topics = DecisionTopics(settings, bootstrap, admin, should_stop, is_avro=options.is_avro)
         source_id = fetch_topic_metadata(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
-        path = Path(f"{options.state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
-        self._file = stack.enter_context(closing(PositionFile(path, prefix)))
-        self._first_start: Start | None = self._topics.find_start(self._file)
+        path = Path(f"{options.get_state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
+        self._position_file = stack.enter_context(closing(PositionFile(path, prefix)))
+        self._initial_state: ResumeState | None = self._topics.fetch_resume_state(self._position_file)
         self._schema_id = None
         if options.is_avro:
-            self._schema_id = register_schema(settings, self._topics.target, published_decision_schema_text(), stopping)
+            self._schema_id = register_schema(
+                settings, self._topics.target, published_decision_schema_text(), should_stop
+            )
         self.state_path = path
 
     def run(self) -> None:
         """Publish until stopped or, without `follow`, until the initial backlog is written."""
-        start = self._first_start
-        self._first_start = None
+        state = self._initial_state
+        self._initial_state = None
         try:
-            self._copy(start or self._topics.find_start(self._file))
+            self._copy(state or self._topics.fetch_resume_state(self._position_file))
         except AccessError as error:
             # The ACLs were present at startup, so treat their loss as a retryable outage.
             raise ClusterError(str(error)) from None
 
-    def _copy(self, start: Start) -> None:
+    def _copy(self, state: ResumeState) -> None:
         source = self._topics.source
-        ends = {partition: bounds.high_watermark for partition, bounds in start.bounds.items()}
-        offsets = {partition: self._first_offset(start, partition) for partition in ends}
-        behind = {partition for partition, end in ends.items() if offsets[partition] < end}
-        self._status.note_start(source, offsets)
-        records = DecisionRecords(start.max_bytes, self._schema_id, with_bodies=self._options.with_bodies)
-        sealed = SealFilter(source, self._decoder)
-        writer = GaplessWriter(self._settings, self._bootstrap, self._topics.target, start.max_bytes, self._stopping)
+        end_offsets = {partition: bounds.high_watermark for partition, bounds in state.source_bounds.items()}
+        offsets = {partition: self._get_start_offset(state, partition) for partition in end_offsets}
+        lagging = {partition for partition, end in end_offsets.items() if offsets[partition] < end}
+        self._status.record_start(source, offsets)
+        encoder = DecisionRecordEncoder(state.max_bytes, self._schema_id, with_bodies=self._options.with_bodies)
+        seal_filter = SealFilter(source, self._decoder)
+        writer = GaplessWriter(self._settings, self._bootstrap, self._topics.target, state.max_bytes, self._should_stop)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), source)
-        save_at_s = 0.0
+        next_save_s = 0.0
         with closing(writer), closing(reader.consumer):
             reader.assign(offsets)
-            while (behind or self._options.follow) and not self._stopping():
-                batch = sealed.add_batch(reader.fetch())
-                if time.monotonic() >= save_at_s:
-                    self._topics.check_ids(start)
-                    self._file.save(start.ids, start.positions)
-                    save_at_s = time.monotonic() + _SAVE_EVERY_S
-                self._write(batch.records, start, records, writer)
-                behind -= {
-                    partition for partition, offset in batch.delivered_offsets.items() if offset >= ends[partition]
+            while (lagging or self._options.follow) and not self._should_stop():
+                batch = seal_filter.add_batch(reader.fetch())
+                if time.monotonic() >= next_save_s:
+                    self._topics.check_not_recreated(state)
+                    self._position_file.save(state.ids, state.positions)
+                    next_save_s = time.monotonic() + _SAVE_INTERVAL_S
+                self._publish_batch(batch.records, state, encoder, writer)
+                lagging -= {
+                    partition
+                    for partition, offset in batch.delivered_offsets.items()
+                    if offset >= end_offsets[partition]
                 }
-                self._status.note_published(batch.delivered_offsets, is_caught_up=not behind)
-        self._file.save(start.ids, start.positions)
-        if not self._stopping():
-            self._topics.check_ids(start)
-            for partition in ends:
-                sealed.raise_if_cut_off(partition)
+                self._status.record_published(batch.delivered_offsets, is_caught_up=not lagging)
+        self._position_file.save(state.ids, state.positions)
+        if not self._should_stop():
+            self._topics.check_not_recreated(state)
+            for partition in end_offsets:
+                seal_filter.raise_if_cut_off(partition)
 
-    def _first_offset(self, start: Start, partition: int) -> int:
+    def _get_start_offset(self, state: ResumeState, partition: int) -> int:
         """Return the offset to read from. No look-back is needed: a saved position is known to be sealed."""
-        first, end = start.bounds[partition]
-        position = start.positions.get(partition)
+        first, end = state.source_bounds[partition]
+        position = state.positions.get(partition)
         if position is None:
             return first
         if position.offset >= end:
@@ -135,30 +139,36 @@ class DecisionPublisher:
             )
         return max(first, position.offset)
 
-    def _write(
-        self, sealed: list[CommittedRecord], start: Start, records: DecisionRecords, writer: GaplessWriter
+    def _publish_batch(
+        self,
+        sealed_records: list[CommittedRecord],
+        state: ResumeState,
+        encoder: DecisionRecordEncoder,
+        writer: GaplessWriter,
     ) -> None:
         """Publish new decisions and advance `state.positions`, which must not be saved if this raises."""
         written = 0
-        for record in sealed:
+        for record in sealed_records:
             decision, partition, offset, _ = decode_committed(self._topics.source, record, self._decoder)
-            seq, _, published_seq = start.positions.get(partition, (0, 0, 0))
-            if decision.seq <= seq:
+            last_seq, _, published_seq = state.positions.get(partition, (0, 0, 0))
+            if decision.seq <= last_seq:
                 continue
-            if decision.seq > seq + 1:
-                self._report_gap(start, partition, seq + 1, decision.seq - 1)
+            if decision.seq > last_seq + 1:
+                self._report_gap(state, partition, last_seq + 1, decision.seq - 1)
             if not is_about_ledger(decision):
-                key, value = records.encode(decision, partition, offset)
-                writer.write(partition, key, value, position_header(start.ids, decision.seq, offset))
+                key, value = encoder.encode(decision, partition, offset)
+                writer.write(partition, key, value, build_position_header(state.ids, decision.seq, offset))
                 published_seq = decision.seq
                 written += 1
-            start.positions[partition] = Position(decision.seq, offset, published_seq)
+            state.positions[partition] = PublishPosition(decision.seq, offset, published_seq)
         writer.flush()
         self._status.written += written
 
-    def _report_gap(self, start: Start, partition: int, first_seq: int, last_seq: int) -> None:
+    def _report_gap(self, state: ResumeState, partition: int, first_seq: int, last_seq: int) -> None:
         """Raise LogError for deleted decisions, or only warn if the state file had no position for the partition."""
         gap = f"{self._topics.source}[{partition}]: seq {first_seq} to {last_seq} are archived or deleted"
-        if partition in start.in_file:
-            raise LogError(f"{gap}, and may not be published. To continue without them, delete {self._file.path}")
+        if partition in state.saved_partitions:
+            raise LogError(
+                f"{gap}, and may not be published. To continue without them, delete {self._position_file.path}"
+            )
         log.warning("decisions may be left out", why=gap, what_to_do="`epochfence audit` also reads the archive")

@@ -18,27 +18,29 @@ from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import published_decision_schema_text
 from epochfence.wire.schemas import ENUMS
 
-_TRUNCATED_CHARACTERS = 1_000
+_TRUNCATED_LENGTH = 1_000
 """Longer than any valid call id, so those survive truncation."""
 _NO_BODIES = dict.fromkeys(("body_encoding", "arguments", "evidence", "payload"))
-_SYMBOLS: dict[str | None, str | None] = {None: None} | {one: one.value for enum in ENUMS.values() for one in enum}
+_ENUM_STRINGS: dict[str | None, str | None] = {None: None} | {
+    member: member.value for enum in ENUMS.values() for member in enum
+}
 """Plain strings serialize much faster than enum members."""
 
 
-class DecisionRecords:
+class DecisionRecordEncoder:
     """Encodes records of at most `max_bytes` as JSON or, given a `schema_id`, as Confluent-framed Avro."""
 
     def __init__(self, max_bytes: int, schema_id: int | None = None, *, with_bodies: bool = False) -> None:
         self._max_bytes = max_bytes
         self._with_bodies = with_bodies
-        self._frame = None if schema_id is None else CONFLUENT_MAGIC + schema_id.to_bytes(4, "big")
+        self._avro_header = None if schema_id is None else CONFLUENT_MAGIC + schema_id.to_bytes(4, "big")
         self._encode_avro = compile_encoder(json.loads(published_decision_schema_text()))
 
     def encode(self, decision: Decision, partition: int, offset: int) -> tuple[bytes, bytes]:
         """Return (key, value). `partition` and `offset` locate the decision in the source topic."""
-        fields = _fields(decision, partition, offset)
+        fields = _build_fields(decision, partition, offset)
         if self._with_bodies:
-            fields |= _bodies(decision)
+            fields |= _build_body_fields(decision)
         key, value = self._encode(fields)
         if len(key) + len(value) > self._max_bytes:
             return self._encode(_truncate(fields))
@@ -46,17 +48,17 @@ class DecisionRecords:
 
     def _encode(self, fields: dict[str, Any]) -> tuple[bytes, bytes]:
         key = fields["call_id"].encode()
-        if self._frame is None:
+        if self._avro_header is None:
             return key, to_json(fields)
-        return key, self._frame + self._encode_avro(SimpleNamespace(**fields))
+        return key, self._avro_header + self._encode_avro(SimpleNamespace(**fields))
 
 
 def is_avro(value: bytes) -> bool:
     return value.startswith(CONFLUENT_MAGIC)
 
 
-def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
-    at = decision.input
+def _build_fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
+    source = decision.input
     dispatch = decision.dispatch
     return {
         "partition": partition,
@@ -66,28 +68,28 @@ def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
         "incarnation": decision.incarnation,
         "call_seq": decision.call_seq,
         "tool": decision.tool,
-        "verdict": _SYMBOLS[decision.verdict],
-        "reason": _SYMBOLS[decision.reason],
-        "event": _SYMBOLS[decision.event],
+        "verdict": _ENUM_STRINGS[decision.verdict],
+        "reason": _ENUM_STRINGS[decision.reason],
+        "event": _ENUM_STRINGS[decision.event],
         "epoch": decision.epoch,
-        "outcome": _SYMBOLS[decision.outcome],
-        "cause": _SYMBOLS[decision.cause],
+        "outcome": _ENUM_STRINGS[decision.outcome],
+        "cause": _ENUM_STRINGS[decision.cause],
         "execution_id": decision.execution_id,
-        "event_id": without_detail(at.event_id),
-        "input_topic": at.topic,
-        "input_offset": at.offset,
-        "input_timestamp_ms": at.timestamp_ms,
+        "event_id": without_detail(source.event_id),
+        "input_topic": source.topic,
+        "input_offset": source.offset,
+        "input_timestamp_ms": source.timestamp_ms,
         "decided_at_ms": decision.decided_at_ms,
-        "status": _SYMBOLS[decision.status],
+        "status": _ENUM_STRINGS[decision.status],
         "live_epoch": decision.live_epoch,
         "committed_epoch": decision.committed_epoch,
-        "committed_by": _SYMBOLS[decision.committed_by],
-        "committed_outcome": _SYMBOLS[decision.committed_outcome],
+        "committed_by": _ENUM_STRINGS[decision.committed_by],
+        "committed_outcome": _ENUM_STRINGS[decision.committed_outcome],
         "commit_seq": decision.commit_seq,
         "unsettled": decision.unsettled,
         "orphaned_effect": decision.orphaned_effect,
         "rules_version": decision.rules_version,
-        "dispatch_action": dispatch and _SYMBOLS[dispatch.action],
+        "dispatch_action": dispatch and _ENUM_STRINGS[dispatch.action],
         "dispatch_epoch": dispatch and dispatch.epoch,
         "dispatch_attempt": dispatch and dispatch.attempt,
         "dispatch_timeout_ms": dispatch and dispatch.timeout_ms,
@@ -102,7 +104,7 @@ def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
     }
 
 
-def _bodies(decision: Decision) -> dict[str, Any]:
+def _build_body_fields(decision: Decision) -> dict[str, Any]:
     """Return the fields to override when bodies are published, including the full event id."""
     dispatch = decision.dispatch
     bodies = {"payload": decision.payload}
@@ -127,5 +129,5 @@ def _is_text(body: bytes) -> bool:
 
 
 def _truncate(fields: dict[str, Any]) -> dict[str, Any]:
-    texts = {name: text[:_TRUNCATED_CHARACTERS] for name, text in fields.items() if isinstance(text, str)}
+    texts = {name: text[:_TRUNCATED_LENGTH] for name, text in fields.items() if isinstance(text, str)}
     return fields | texts | _NO_BODIES | {"truncated": True}

@@ -22,29 +22,29 @@ from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirem
 from epochfence.log.kafka.topic_setup import ensure_topic
 from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, load_published_decisions_spec, topic_name
 from epochfence.operations.publishing.decision_positions import (
-    Position,
     PositionFile,
+    PublishPosition,
     TopicIds,
     choose_position,
     parse_position_header,
 )
 from epochfence.operations.publishing.decision_records import is_avro
-from epochfence.operations.publishing.target import record_limit
+from epochfence.operations.publishing.target import get_max_record_bytes
 from epochfence.settings import Settings
 
-_POLL_S = 0.1
+_POLL_TIMEOUT_S = 0.1
 
 
-class Start(NamedTuple):
+class ResumeState(NamedTuple):
     """The state of both topics when a run starts. The publisher advances `positions` in place."""
 
     described_ids: list[str]
     """The topics' actual ids. In `ids`, they are placeholders if the log was created without topic ids."""
     ids: TopicIds
     max_bytes: int
-    bounds: dict[int, Bounds]
-    positions: dict[int, Position]
-    in_file: frozenset[int]
+    source_bounds: dict[int, Bounds]
+    positions: dict[int, PublishPosition]
+    saved_partitions: frozenset[int]
     """The partitions that have a position in the state file."""
 
 
@@ -52,21 +52,21 @@ class DecisionTopics:
     """A log's `decisions` and `published-decisions` topics. Methods raise ClusterError during an outage."""
 
     def __init__(
-        self, settings: Settings, bootstrap: str, admin: AdminClient, stopping: Callable[[], bool], *, is_avro: bool
+        self, settings: Settings, bootstrap: str, admin: AdminClient, should_stop: Callable[[], bool], *, is_avro: bool
     ) -> None:
         self.source = topic_name(settings.topic_prefix, DECISIONS)
         self.target = topic_name(settings.topic_prefix, PUBLISHED_DECISIONS)
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = admin
-        self._stopping = stopping
+        self._should_stop = should_stop
         self._is_avro = is_avro
         self._reader_config = reader_config(settings, bootstrap)
 
-    def find_start(self, file: PositionFile) -> Start:
+    def fetch_resume_state(self, position_file: PositionFile) -> ResumeState:
         """Create the target topic if needed, and read the state. Raises UsageError if the topic is unsuitable."""
         prefix = self._settings.topic_prefix
-        facts = fetch_topic_metadata(self._admin, self._reader_config, prefix)
+        topic_metadata = fetch_topic_metadata(self._admin, self._reader_config, prefix)
         ensure_topic(
             self._admin,
             load_published_decisions_spec(),
@@ -75,99 +75,106 @@ class DecisionTopics:
             TopicRequirements.from_settings(self._settings),
         )
         source, target = fetch_topic_descriptions(self._admin, [self.source, self.target], RESPONSE_TIMEOUT_S)
-        if len(target.partitions) < facts.partition_count:
+        if len(target.partitions) < topic_metadata.partition_count:
             raise UsageError(
-                f"the log has {facts.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
+                f"the log has {topic_metadata.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
                 "add the missing partitions"
             )
         config = self._fetch_target_config()
         if "compact" in config.get("cleanup.policy", ""):
             raise UsageError(f"{self.target} is compacted, and would lose decisions: set its cleanup.policy to delete")
-        target_id = NO_TOPIC_ID if facts.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
-        ids = TopicIds(facts.decisions_topic_id, target_id)
-        in_file = file.load(ids)
-        return Start(
+        target_id = NO_TOPIC_ID if topic_metadata.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
+        ids = TopicIds(topic_metadata.decisions_topic_id, target_id)
+        file_positions = position_file.load(ids)
+        return ResumeState(
             described_ids=[str(source.topic_id), str(target.topic_id)],
             ids=ids,
-            max_bytes=record_limit(int(config.get(MESSAGE_LIMIT, 0)) or None),
-            positions=self._find_positions(ids, in_file, facts.partition_count),
+            max_bytes=get_max_record_bytes(int(config.get(MESSAGE_LIMIT, 0)) or None),
+            positions=self._find_positions(ids, file_positions, topic_metadata.partition_count),
             # Fetched after the positions, so that no position can lie beyond the bounds.
-            bounds=self._fetch_bounds(self.source, facts.partition_count),
-            in_file=frozenset(in_file),
+            source_bounds=self._fetch_bounds(self.source, topic_metadata.partition_count),
+            saved_partitions=frozenset(file_positions),
         )
 
     def _fetch_target_config(self) -> dict[str, str]:
         """Return the target's config, or {} if the request is rejected. Raise if the cluster does not respond."""
         resource = ConfigResource(ResourceType.TOPIC, self.target)
-        (answer,) = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S).values()
+        (future,) = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S).values()
         try:
-            entries = wait_for_response(f"ask for the settings of {self.target}", answer)
+            entries = wait_for_response(f"ask for the settings of {self.target}", future)
         except EpochfenceError:
-            if not answer.done() or any(failed_with(answer, code) for code in NO_RESPONSE_CODES):
+            if not future.done() or any(failed_with(future, code) for code in NO_RESPONSE_CODES):
                 raise
             return {}
         return {name: entry.value for name, entry in entries.items() if entry.value is not None}
 
-    def _fetch_bounds(self, topic: str, count: int) -> dict[int, Bounds]:
-        histories = (KafkaHistory(partition, self._admin, self._reader_config) for partition in range(count))
+    def _fetch_bounds(self, topic: str, partition_count: int) -> dict[int, Bounds]:
+        histories = (KafkaHistory(partition, self._admin, self._reader_config) for partition in range(partition_count))
         return {partition: history.bounds(topic) for partition, history in enumerate(histories)}
 
-    def _find_positions(self, ids: TopicIds, in_file: dict[int, Position], count: int) -> dict[int, Position]:
-        bounds = self._fetch_bounds(self.target, count)
-        in_topic = {last.partition(): self._position_in(last, ids) for last in self._fetch_last_records(bounds)}
-        chosen = {
-            partition: choose_position(in_topic.get(partition), in_file.get(partition), was_written=end > 0)
+    def _find_positions(
+        self, ids: TopicIds, file_positions: dict[int, PublishPosition], partition_count: int
+    ) -> dict[int, PublishPosition]:
+        bounds = self._fetch_bounds(self.target, partition_count)
+        topic_positions = {
+            last_record.partition(): self._parse_position(last_record, ids)
+            for last_record in self._fetch_last_records(bounds)
+        }
+        positions = {
+            partition: choose_position(
+                topic_positions.get(partition), file_positions.get(partition), was_written=end > 0
+            )
             for partition, (_, end) in bounds.items()
         }
-        return {partition: position for partition, position in chosen.items() if position is not None}
+        return {partition: position for partition, position in positions.items() if position is not None}
 
     def _fetch_last_records(self, bounds: dict[int, Bounds]) -> list[Message]:
         """The last record of each published partition that has one."""
         unread = {partition: end - 1 for partition, (first, end) in bounds.items() if end > first}
-        found: list[Message] = []
+        last_records: list[Message] = []
         reader = CommittedReader(lookup_config(self._settings, self._bootstrap), self.target)
         with closing(reader.consumer):
             reader.assign(unread)
             while unread:
-                if self._stopping():
+                if self._should_stop():
                     raise Stopped
                 try:
-                    messages = reader.poll_batch(len(bounds), _POLL_S)
+                    messages = reader.poll_batch(len(bounds), _POLL_TIMEOUT_S)
                 except LogError as error:  # the record has just expired
                     raise ClusterError(str(error)) from None
-                found += messages
+                last_records += messages
                 done = {*reader.eof_offsets, *(message.partition() for message in messages)}
                 unread = {partition: offset for partition, offset in unread.items() if partition not in done}
-        return found
+        return last_records
 
-    def _position_in(self, last: Message, ids: TopicIds) -> Position | None:
+    def _parse_position(self, last_record: Message, ids: TopicIds) -> PublishPosition | None:
         """Return the position in a record's header. Raises UsageError if it has another source log or format."""
-        header = parse_position_header(last)
+        header = parse_position_header(last_record)
         if header is None:
             return None
-        written_for, position = header
+        header_ids, position = header
         # The record was mirrored from elsewhere, or was in flight while the topic was recreated.
-        if written_for.target != ids.target:
+        if header_ids.target != ids.target:
             return None
-        if written_for.source != ids.source:
+        if header_ids.source != ids.source:
             raise UsageError(
                 f"{self.target} has the decisions of an earlier topic {self.source}, so consumers would take new "
                 f"ones for repeats: delete {self.target}, and the next start fills it again"
             )
-        if is_avro(last.value() or b"") != self._is_avro:
-            present = "json" if self._is_avro else "avro"
+        if is_avro(last_record.value() or b"") != self._is_avro:
+            existing_format = "json" if self._is_avro else "avro"
             raise UsageError(
-                f"{self.target} has records in the format {present}, and its consumers would stop at another: use "
-                f"--format {present}, or delete the topic, and the next start fills it again"
+                f"{self.target} has records in the format {existing_format}, and its consumers would stop at another: use "
+                f"--format {existing_format}, or delete the topic, and the next start fills it again"
             )
         return position
 
-    def check_ids(self, start: Start) -> None:
+    def check_not_recreated(self, state: ResumeState) -> None:
         """Raise ClusterError if either topic was deleted or recreated since `state` was fetched."""
         try:
-            described = fetch_topic_descriptions(self._admin, [self.source, self.target])
+            descriptions = fetch_topic_descriptions(self._admin, [self.source, self.target])
         except UsageError as error:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
             raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None
-        if [str(topic.topic_id) for topic in described] != start.described_ids:
+        if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
             raise ClusterError(f"{self.source} or {self.target} was created again")

@@ -14,34 +14,34 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.options import decision_publisher_config, open_client
 from epochfence.log.kafka.reader import Stopped
-from epochfence.operations.publishing.target import write_error
+from epochfence.operations.publishing.target import translate_write_error
 from epochfence.settings import Settings
 
 _RECORD_OVERHEAD_BYTES = 160
 """Allowance for the position header and Kafka's record framing."""
-_ACKNOWLEDGED_WITHIN_S = 30.0
-_FLUSH_STEP_S = 0.5
+_ACK_TIMEOUT_S = 30.0
+_FLUSH_POLL_S = 0.5
 
 
 class GaplessWriter:
     """Not thread-safe. Raises Stopped once `should_stop` is true, and ClusterError or UsageError if a write fails."""
 
     def __init__(
-        self, settings: Settings, bootstrap: str, topic: str, max_bytes: int, stopping: Callable[[], bool]
+        self, settings: Settings, bootstrap: str, topic: str, max_bytes: int, should_stop: Callable[[], bool]
     ) -> None:
         self._topic = topic
         self._max_bytes = max_bytes
-        self._stopping = stopping
+        self._should_stop = should_stop
         self._queued_bytes = 0
         errors: list[KafkaError] = []
         self._errors = errors
 
         # A bound method would form a reference cycle that keeps the producer alive.
-        def note_error(error: KafkaError, message: Message) -> None:
+        def record_error(error: KafkaError, message: Message) -> None:
             errors.append(error)
 
         config = decision_publisher_config(settings, bootstrap, max_bytes)
-        self._producer = open_client(Producer, config | {"on_delivery": note_error})
+        self._producer = open_client(Producer, config | {"on_delivery": record_error})
 
     def write(self, partition: int, key: bytes, value: bytes, headers: list[tuple[str, Any]]) -> None:
         """Queue a record, flushing first if the queue would no longer fit in one batch."""
@@ -51,32 +51,30 @@ class GaplessWriter:
         try:
             self._producer.produce(self._topic, value, key, partition, headers=headers)
         except KafkaException as error:
-            raise write_error(self._topic, error.args[0]) from None
+            raise translate_write_error(self._topic, error.args[0]) from None
         self._queued_bytes += size
 
     def flush(self) -> None:
         """Wait for all acknowledgements. Call this when idle too, to serve librdkafka's callbacks."""
-        deadline = time.monotonic() + _ACKNOWLEDGED_WITHIN_S
+        deadline = time.monotonic() + _ACK_TIMEOUT_S
         while self._wait_for_reports() and not self._errors:
-            if self._stopping():
+            if self._should_stop():
                 raise Stopped
             if time.monotonic() > deadline:
-                raise no_response_error(
-                    f"write to {self._topic}", f"no acknowledgement in {_ACKNOWLEDGED_WITHIN_S:.0f} s"
-                )
+                raise no_response_error(f"write to {self._topic}", f"no acknowledgement in {_ACK_TIMEOUT_S:.0f} s")
         if self._errors:
-            raise write_error(self._topic, self._errors[0])
+            raise translate_write_error(self._topic, self._errors[0])
         self._queued_bytes = 0
 
     def _wait_for_reports(self) -> int:
         """Poll briefly, and return the number of records still awaiting a delivery report."""
         try:
-            return self._producer.flush(_FLUSH_STEP_S)
+            return self._producer.flush(_FLUSH_POLL_S)
         except (KafkaException, SystemError) as error:
             # A fatal producer error, which surfaces as SystemError if it coincides with a delivery callback. Flush
             # again, because the failed record's delivery report has the underlying cause.
             with suppress(KafkaException, SystemError):
-                self._producer.flush(_FLUSH_STEP_S)
+                self._producer.flush(_FLUSH_POLL_S)
             cause = error.__cause__ or error
             self._errors.append(cause.args[0] if isinstance(cause, KafkaException) else KafkaError(KafkaError._FATAL))
             return 0

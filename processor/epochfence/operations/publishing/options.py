@@ -13,7 +13,7 @@ class PublisherOptions(NamedTuple):
     """Include tool results in `outcomes`."""
     state: Path | None = None
     """The state file. Defaults to a file in `state_directory` that is named after the log."""
-    state_folder: Path = Path()
+    state_directory: Path = Path()
     follow: bool = True
     metrics_address: str | None = ""
     """An empty string disables metrics. None uses the default address if it is free."""
@@ -22,6 +22,6 @@ class PublisherOptions(NamedTuple):
     with_bodies: bool = False
     """Include tool arguments and results in `published-decisions`."""
 
-    def state_path(self, prefix: str, decisions_topic_id: str) -> Path:
+    def get_state_path(self, prefix: str, decisions_topic_id: str) -> Path:
         name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}.db"
-        return self.state or self.state_folder / name
+        return self.state or self.state_directory / name

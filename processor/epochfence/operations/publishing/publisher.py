@@ -47,11 +47,16 @@ from epochfence.log.topics import PUBLISHED_DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.operations.publishing.decision_publisher import DecisionPublisher
 from epochfence.operations.publishing.options import PublisherOptions
-from epochfence.operations.publishing.records import OutcomeRecords
+from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.state_files import check_state_option
-from epochfence.operations.publishing.status import PublisherStatus, serving
+from epochfence.operations.publishing.status import PublisherStatus, serve_status
 from epochfence.operations.publishing.store import OutcomeStore
-from epochfence.operations.publishing.target import record_limit, register_schema, require_rights, write_error
+from epochfence.operations.publishing.target import (
+    get_max_record_bytes,
+    register_schema,
+    require_publisher_acls,
+    translate_write_error,
+)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
@@ -63,18 +68,18 @@ __all__ = ["PublisherOptions", "publish"]
 
 log = Log()
 
-_WRITTEN_AT_ONCE = 200
-_TRY_AGAIN_S = 2.0
-_POLL_S = 0.1
+_WRITE_BATCH_SIZE = 200
+_RETRY_DELAY_S = 2.0
+_POLL_TIMEOUT_S = 0.1
 
 
-def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
+def publish(settings: Settings, bootstrap: str, options: PublisherOptions, should_stop: Callable[[], bool]) -> int:
     """Run `publish_topics` and return the total number of records written."""
-    return sum(publish_topics(settings, bootstrap, options, stopping).values())
+    return sum(publish_topics(settings, bootstrap, options, should_stop).values())
 
 
 def publish_topics(
-    settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]
+    settings: Settings, bootstrap: str, options: PublisherOptions, should_stop: Callable[[], bool]
 ) -> dict[str, int]:
     """Publish until stopped or, without `follow`, until caught up. Return the record count by topic.
 
@@ -88,45 +93,53 @@ def publish_topics(
     prefix = settings.topic_prefix
     failed = threading.Event()
 
-    def is_over() -> bool:
-        return stopping() or failed.is_set()
+    def is_stopped_or_failed() -> bool:
+        return should_stop() or failed.is_set()
 
-    def run(publisher: DecisionPublisher | _Publisher, status: PublisherStatus) -> None:
+    def run(publisher: DecisionPublisher | _OutcomePublisher, status: PublisherStatus) -> None:
         try:
             log.info("publishing", topic=topic_name(prefix, status.topic), state=str(publisher.state_path))
-            _run_through_outages(publisher.run, status, is_over, follow=options.follow)
+            _run_with_retries(publisher.run, status, is_stopped_or_failed, follow=options.follow)
         except BaseException:
             failed.set()
             raise
 
-    outcomes = PublisherStatus()
-    decisions = PublisherStatus(PUBLISHED_DECISIONS, "epochfence_publisher_decisions")
-    statuses = [status for status, is_on in ((outcomes, options.outcomes), (decisions, options.decisions)) if is_on]
-    with ExitStack() as stack, serving(statuses, settings, bootstrap, options.metrics_address), suppress(Stopped):
+    outcome_status = PublisherStatus()
+    decision_status = PublisherStatus(PUBLISHED_DECISIONS, "epochfence_publisher_decisions")
+    statuses = [
+        status
+        for status, is_enabled in ((outcome_status, options.outcomes), (decision_status, options.decisions))
+        if is_enabled
+    ]
+    with ExitStack() as stack, serve_status(statuses, settings, bootstrap, options.metrics_address), suppress(Stopped):
         # Set up both before either writes. The decision publisher goes first, because it rejects a format change.
         if options.decisions:
-            stop = decisions.with_heartbeat(is_over)
-            of_decisions = DecisionPublisher(settings, bootstrap, options, stop, stack, status=decisions)
+            stop_check = decision_status.with_heartbeat(is_stopped_or_failed)
+            decision_publisher = DecisionPublisher(
+                settings, bootstrap, options, stop_check, stack, status=decision_status
+            )
         if options.outcomes:
-            stop = outcomes.with_heartbeat(is_over)
-            of_outcomes = _Publisher(settings, bootstrap, options, stop, stack, status=outcomes)
+            stop_check = outcome_status.with_heartbeat(is_stopped_or_failed)
+            outcome_publisher = _OutcomePublisher(
+                settings, bootstrap, options, stop_check, stack, status=outcome_status
+            )
         # Decisions have their own thread, so they do not wait for the much slower outcomes.
         with ThreadPoolExecutor(1, "decisions") as pool:
             if options.decisions:
-                running = pool.submit(run, of_decisions, decisions)
+                decision_future = pool.submit(run, decision_publisher, decision_status)
             if options.outcomes:
-                run(of_outcomes, outcomes)
+                run(outcome_publisher, outcome_status)
             if options.decisions:
-                running.result()
+                decision_future.result()
     return {topic_name(prefix, status.topic): status.written for status in statuses}
 
 
-def _run_through_outages(
-    work: Callable[[], None], status: PublisherStatus, stopping: Callable[[], bool], *, follow: bool
+def _run_with_retries(
+    work: Callable[[], None], status: PublisherStatus, should_stop: Callable[[], bool], *, follow: bool
 ) -> None:
-    stopping = status.with_heartbeat(stopping)
+    should_stop = status.with_heartbeat(should_stop)
     with suppress(Stopped):
-        while not stopping():
+        while not should_stop():
             try:
                 work()
                 break
@@ -134,8 +147,8 @@ def _run_through_outages(
                 if not follow:
                     raise
                 log.warning("waiting for the cluster", why=str(error))
-                status.note_failure(str(error))
-                time.sleep(_TRY_AGAIN_S)
+                status.record_failure(str(error))
+                time.sleep(_RETRY_DELAY_S)
 
 
 class _EventHistory:
@@ -161,13 +174,13 @@ class _EventHistory:
             raise ClusterError(str(error)) from None
 
 
-class _InputArchive:
+class _SourceLog:
     """An `Archive` (a readable log) that reuses one consumer per topic, instead of reconnecting for every batch."""
 
-    def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, stop: Callable[[], bool]) -> None:
+    def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, should_stop: Callable[[], bool]) -> None:
         self._admin = admin
         self._config = reader_config(settings, bootstrap)
-        self._stop = stop
+        self._should_stop = should_stop
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
         self.facts = fetch_topic_metadata(admin, self._config, settings.topic_prefix)
@@ -175,20 +188,20 @@ class _InputArchive:
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        return _EventHistory(KafkaHistory(number, self._admin, self._config, self._stop, readers=self._readers))
+        return _EventHistory(KafkaHistory(number, self._admin, self._config, self._should_stop, readers=self._readers))
 
     def close(self) -> None:
         for reader in self._readers.values():
             reader.consumer.close()
 
 
-class _Publisher:
+class _OutcomePublisher:
     def __init__(
         self,
         settings: Settings,
         bootstrap: str,
         options: PublisherOptions,
-        stopping: Callable[[], bool],
+        should_stop: Callable[[], bool],
         stack: ExitStack,
         *,
         status: PublisherStatus,
@@ -196,112 +209,130 @@ class _Publisher:
         self._settings = settings
         self._bootstrap = bootstrap
         self._follow = options.follow
-        self._stopping = stopping
+        self._should_stop = should_stop
         self._status = status
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
-        require_rights(admin, settings.topic_prefix, unused_topics=[PUBLISHED_DECISIONS])
-        self._archive = stack.enter_context(closing(_InputArchive(settings, bootstrap, admin, stopping)))
+        require_publisher_acls(admin, settings.topic_prefix, unused_topics=[PUBLISHED_DECISIONS])
+        self._source_log = stack.enter_context(closing(_SourceLog(settings, bootstrap, admin, should_stop)))
         self._topic = ensure_outcomes_topic(
             admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings)
         )
-        asked = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
-        described = wait_for_response(f"describe {self._topic}", asked, format_describe_acl(self._topic))
-        schema_id = register_schema(settings, self._topic, outcome_schema_text(), stopping) if options.is_avro else None
-        self._records = OutcomeRecords(record_limit(fetch_min_message_limit(admin, [self._topic])), schema_id)
-        source = self._archive.facts.decisions_topic_id
-        path = options.state_path(settings.topic_prefix, source)
-        target = NO_TOPIC_ID if source == NO_TOPIC_ID else str(described.topic_id)
+        future = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
+        description = wait_for_response(f"describe {self._topic}", future, format_describe_acl(self._topic))
+        schema_id = (
+            register_schema(settings, self._topic, outcome_schema_text(), should_stop) if options.is_avro else None
+        )
+        self._encoder = OutcomeRecordEncoder(
+            get_max_record_bytes(fetch_min_message_limit(admin, [self._topic])), schema_id
+        )
+        source_id = self._source_log.facts.decisions_topic_id
+        path = options.get_state_path(settings.topic_prefix, source_id)
+        target_id = NO_TOPIC_ID if source_id == NO_TOPIC_ID else str(description.topic_id)
         store = OutcomeStore(
             path,
-            f"{source} {target}",
-            keeps_answers=options.with_answers,
+            f"{source_id} {target_id}",
+            stores_results=options.with_answers,
             schema_id=schema_id,
             prefix=settings.topic_prefix,
         )
         self._store = stack.enter_context(store)
-        self._partition_count = store.pin_partition_count(target, len(described.partitions))
+        self._partition_count = store.pin_partition_count(target_id, len(description.partitions))
         self.state_path = path
 
     def run(self) -> None:
         """Resume from the saved positions, and publish until stopped or, without `follow`, caught up."""
-        topic = self._archive.facts.decisions_topic
-        decoder = OutputDecoder(self._archive.lookup)
-        bounds = {number: self._archive.partition(number).bounds(topic) for number in self._archive.partitions}
-        stored = self._store.positions()
-        positions = {number: stored.get(number, first) for number, (first, _) in bounds.items()}
-        for number, (first, end) in bounds.items():
-            if not first <= positions[number] <= end:
-                raise LogError(f"{topic}[{number}]@{positions[number]}, the next decision to publish, is gone")
-        if cut := [number for number in bounds if number not in stored and bounds[number].earliest > 0]:
+        topic = self._source_log.facts.decisions_topic
+        decoder = OutputDecoder(self._source_log.lookup)
+        bounds = {
+            partition: self._source_log.partition(partition).bounds(topic) for partition in self._source_log.partitions
+        }
+        saved_positions = self._store.load_positions()
+        positions = {partition: saved_positions.get(partition, first) for partition, (first, _) in bounds.items()}
+        for partition, (first, end) in bounds.items():
+            if not first <= positions[partition] <= end:
+                raise LogError(f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, is gone")
+        if truncated := [
+            partition for partition in bounds if partition not in saved_positions and bounds[partition].earliest > 0
+        ]:
             log.warning(
                 "earlier decisions are archived or deleted, so their calls are left out",
-                partitions=",".join(map(str, cut)),
+                partitions=",".join(map(str, truncated)),
                 what_to_do="`epochfence audit` reads the archive's folder too",
             )
-        behind = {number for number, at in positions.items() if at < bounds[number].high_watermark}
-        self._status.note_start(topic, positions)
+        lagging = {partition for partition, offset in positions.items() if offset < bounds[partition].high_watermark}
+        self._status.record_start(topic, positions)
         read_to: dict[int, int] = {}
-        sealed = SealFilter(topic, decoder, positions)
+        seal_filter = SealFilter(topic, decoder, positions)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
-        with closing(reader.consumer), closing(EventProducer(sender_config(self._settings, self._bootstrap))) as out:
+        with (
+            closing(reader.consumer),
+            closing(EventProducer(sender_config(self._settings, self._bootstrap))) as producer,
+        ):
             reader.assign(
-                {number: get_lookback_offset(at, bounds[number].earliest) for number, at in positions.items()}
-            )
-            while not self._stopping():
-                batch = sealed.add_batch(reader.fetch())
-                if batch.resume_offsets:
-                    self._store.take(list(self._with_events(batch.records, decoder)), batch.resume_offsets)
-                read_to |= batch.delivered_offsets
-                behind -= {
-                    number for number, at in batch.delivered_offsets.items() if at >= bounds[number].high_watermark
+                {
+                    partition: get_lookback_offset(offset, bounds[partition].earliest)
+                    for partition, offset in positions.items()
                 }
-                if not behind:
-                    self._write_due(out)
-                    self._status.note_published(read_to)
+            )
+            while not self._should_stop():
+                batch = seal_filter.add_batch(reader.fetch())
+                if batch.resume_offsets:
+                    self._store.apply_decisions(
+                        list(self._pair_with_events(batch.records, decoder)), batch.resume_offsets
+                    )
+                read_to |= batch.delivered_offsets
+                lagging -= {
+                    partition
+                    for partition, offset in batch.delivered_offsets.items()
+                    if offset >= bounds[partition].high_watermark
+                }
+                if not lagging:
+                    self._publish_due_calls(producer)
+                    self._status.record_published(read_to)
                     if not self._follow:
                         return
 
-    def _with_events(
+    def _pair_with_events(
         self, records: list[CommittedRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[Decision, Event | None]]:
         """Yield each decision about a call together with its input event, if available."""
-        of_calls: dict[int, list[Decision]] = {}
+        decisions_by_partition: dict[int, list[Decision]] = {}
         for record in records:
-            decision = decode_committed(self._archive.facts.decisions_topic, record, decoder).decision
+            decision = decode_committed(self._source_log.facts.decisions_topic, record, decoder).decision
             if decision.status is not None:
-                of_calls.setdefault(record.partition, []).append(decision)
-        for number, decisions in of_calls.items():
-            yield from fetch_input_events(self._archive, number, decisions)
+                decisions_by_partition.setdefault(record.partition, []).append(decision)
+        for partition, decisions in decisions_by_partition.items():
+            yield from fetch_input_events(self._source_log, partition, decisions)
 
-    def _write_due(self, producer: EventProducer) -> None:
-        while not self._stopping() and (due := self._store.due(_WRITTEN_AT_ONCE)):
+    def _publish_due_calls(self, producer: EventProducer) -> None:
+        while not self._should_stop() and (due := self._store.load_due(_WRITE_BATCH_SIZE)):
             errors: list[KafkaError] = []
-            values = {call_id.encode(): self._records.value(story) for call_id, story in due.items() if story}
+            values = {call_id.encode(): self._encoder.encode(summary) for call_id, summary in due.items() if summary}
             for key, value in values.items():
-                self._produce(producer, key, value, partial(_note_error, errors))
+                self._produce(producer, key, value, partial(_record_error, errors))
             while len(producer):
                 self._poll(producer)
             if errors:
-                raise write_error(self._topic, errors[0])
-            self._store.published(due)
+                raise translate_write_error(self._topic, errors[0])
+            self._store.mark_published(due)
             self._status.written += len(values)
 
-    def _produce(self, producer: EventProducer, key: bytes, value: bytes, delivered: DeliveryCallback) -> None:
+    def _produce(self, producer: EventProducer, key: bytes, value: bytes, on_delivery: DeliveryCallback) -> None:
         while True:
             try:
-                return producer.produce(self._topic, value, key, partition_of(key, self._partition_count), delivered)
+                return producer.produce(self._topic, value, key, partition_of(key, self._partition_count), on_delivery)
             except BufferError:
                 self._poll(producer)
             except KafkaException as error:
-                raise write_error(self._topic, error.args[0]) from None
+                raise translate_write_error(self._topic, error.args[0]) from None
 
     def _poll(self, producer: EventProducer) -> None:
-        producer.poll(_POLL_S)
-        if self._stopping():
+        producer.poll(_POLL_TIMEOUT_S)
+        if self._should_stop():
             raise Stopped
 
 
-def _note_error(errors: list[KafkaError], error: KafkaError | None, message: Message | None) -> None:
+def _record_error(errors: list[KafkaError], error: KafkaError | None, message: Message | None) -> None:
     if error is not None:
         errors.append(error)

@@ -32,7 +32,7 @@ def _is_json_array(path: Path) -> bool:
         return file.read(1) == b"["
 
 
-def warn_of_other_log(path: Path) -> None:
+def warn_state_reset(path: Path) -> None:
     log.warning(
         "the state file belongs to another log, and is reset",
         state=str(path),

@@ -44,88 +44,90 @@ class PublisherStatus(Collector):
         self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
-        self.places: list[tuple[str, int]] = []
+        self.topic_partitions: list[tuple[str, int]] = []
         self._lock = threading.Lock()
-        self._waiting_for: str | None = "it has not caught up with the log yet"
-        self._looped_at_s = now_s()
-        self._published: dict[int, int] = {}
-        self._ends: Mapping[int, int] = {}
-        self._ends_at_s = now_s()
-        self._goal: tuple[Mapping[int, int], float] = ({}, now_s())
+        self._not_ready_reason: str | None = "it has not caught up with the log yet"
+        self._heartbeat_at_s = now_s()
+        self._published_offsets: dict[int, int] = {}
+        self._end_offsets: Mapping[int, int] = {}
+        self._polled_at_s = now_s()
+        self._catch_up_target: tuple[Mapping[int, int], float] = ({}, now_s())
         """(end offsets, poll time) of an earlier poll. Under steady traffic, the latest offsets are never reached."""
-        self._complete_at_s = now_s()
+        self._published_until_s = now_s()
         """All decisions from before this moment are published."""
 
-    def with_heartbeat(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
+    def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
         """Wrap `should_stop`, which every publisher loop polls, so that each call also records a heartbeat."""
 
-        def asked() -> bool:
-            self._looped_at_s = now_s()
-            return stopping()
+        def wrapper() -> bool:
+            self._heartbeat_at_s = now_s()
+            return should_stop()
 
-        return asked
+        return wrapper
 
-    def note_start(self, topic: str, positions: Mapping[int, int]) -> None:
+    def record_start(self, topic: str, positions: Mapping[int, int]) -> None:
         """Record the starting offsets. Existing ones win, because a retry may resume past unpublished outcomes."""
         with self._lock:
-            self.places = [(topic, number) for number in positions]
-            self._published = {**positions, **self._published}
+            self.topic_partitions = [(topic, partition) for partition in positions]
+            self._published_offsets = {**positions, **self._published_offsets}
 
-    def note_published(self, offsets: Mapping[int, int], *, is_caught_up: bool = True) -> None:
+    def record_published(self, offsets: Mapping[int, int], *, is_caught_up: bool = True) -> None:
         """Record that everything before `offsets` is published."""
         with self._lock:
             if is_caught_up:
-                self._waiting_for = None
-            for number, offset in offsets.items():
-                self._published[number] = max(offset, self._published[number])
+                self._not_ready_reason = None
+            for partition, offset in offsets.items():
+                self._published_offsets[partition] = max(offset, self._published_offsets[partition])
 
-    def note_failure(self, why: str) -> None:
+    def record_failure(self, reason: str) -> None:
         with self._lock:
-            self._waiting_for = why
+            self._not_ready_reason = reason
 
-    def note_ends(self, ends: Mapping[int, int]) -> None:
+    def record_end_offsets(self, end_offsets: Mapping[int, int]) -> None:
         """Record the current last stable offsets, and advance the catch-up target if it has been reached."""
         with self._lock:
-            self._ends = ends
-            self._ends_at_s = now_s()
-            if self._has_published(ends):
-                self._goal = ends, self._ends_at_s
-            if self._has_published(self._goal[0]):
-                self._complete_at_s = self._goal[1]
-                self._goal = ends, self._ends_at_s
+            self._end_offsets = end_offsets
+            self._polled_at_s = now_s()
+            if self._has_published(end_offsets):
+                self._catch_up_target = end_offsets, self._polled_at_s
+            if self._has_published(self._catch_up_target[0]):
+                self._published_until_s = self._catch_up_target[1]
+                self._catch_up_target = end_offsets, self._polled_at_s
 
-    def _has_published(self, ends: Mapping[int, int]) -> bool:
-        return self._waiting_for is None and all(self._published[number] >= end for number, end in ends.items())
+    def _has_published(self, end_offsets: Mapping[int, int]) -> bool:
+        return self._not_ready_reason is None and all(
+            self._published_offsets[partition] >= end for partition, end in end_offsets.items()
+        )
 
-    def _is_cluster_silent(self) -> bool:
-        return now_s() - self._ends_at_s > STABLE_OFFSET_TTL_S
+    def _is_cluster_unresponsive(self) -> bool:
+        return now_s() - self._polled_at_s > STABLE_OFFSET_TTL_S
 
     def live(self) -> HealthStatus:
         """Report whether the loop is running. A cluster outage passes, since a restart would not help."""
-        if now_s() - self._looped_at_s > _STUCK_AFTER_S:
+        if now_s() - self._heartbeat_at_s > _STUCK_AFTER_S:
             return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
         return HealthStatus(True, {"live": True})
 
     def ready(self) -> HealthStatus:
         """Report whether the cluster responds and the publisher has caught up since startup or its last error."""
-        why = [reason for reason in (self._waiting_for, self.live().body.get("why")) if reason]
-        if self._is_cluster_silent():
-            why.append(f"the cluster has not answered for {STABLE_OFFSET_TTL_S:.0f} s")
-        if why:
-            return HealthStatus(False, {"ready": False, "why": why})
+        reasons = [reason for reason in (self._not_ready_reason, self.live().body.get("why")) if reason]
+        if self._is_cluster_unresponsive():
+            reasons.append(f"the cluster has not answered for {STABLE_OFFSET_TTL_S:.0f} s")
+        if reasons:
+            return HealthStatus(False, {"ready": False, "why": reasons})
         return HealthStatus(True, {"ready": True})
 
     def collect(self) -> Iterable[Metric]:
         prefix = self._metric_prefix
         yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self.topic}.", self.written)
-        text = "Age of the newest moment up to which all decisions are known to be published."
-        yield GaugeMetricFamily(f"{prefix}_lag_seconds", text, now_s() - self._complete_at_s)
-        text = "Offsets of decisions that are not published. Absent if the cluster does not answer."
-        lag = GaugeMetricFamily(f"{prefix}_lag_records", text, labels=("partition",))
+        help_text = "Age of the newest moment up to which all decisions are known to be published."
+        yield GaugeMetricFamily(f"{prefix}_lag_seconds", help_text, now_s() - self._published_until_s)
+        help_text = "Offsets of decisions that are not published. Absent if the cluster does not answer."
+        lag = GaugeMetricFamily(f"{prefix}_lag_records", help_text, labels=("partition",))
         with self._lock:
-            if not self._is_cluster_silent():
-                for number, end in sorted(self._ends.items()):
-                    lag.add_metric([str(number)], max(0, end - self._published[number]))
+            if not self._is_cluster_unresponsive():
+                for partition, end in sorted(self._end_offsets.items()):
+                    lag.add_metric([str(partition)], max(0, end - self._published_offsets[partition]))
         yield lag
 
 
@@ -152,52 +154,54 @@ class _ProcessStatus:
 
 
 @contextmanager
-def serving(
-    statuses: Sequence[PublisherStatus], settings: Settings, bootstrap: str, chosen: str | None
+def serve_status(
+    statuses: Sequence[PublisherStatus], settings: Settings, bootstrap: str, metrics_address: str | None
 ) -> Iterator[None]:
     """Serve metrics and probes over HTTP. None selects the default address, and "" disables the server.
 
     Failing to bind raises UsageError for an explicit address, but only logs a warning for the default.
     """
-    server = _bind(_ProcessStatus(statuses), chosen)
+    server = _bind(_ProcessStatus(statuses), metrics_address)
     if server is None:
         yield
         return
     log.info("serving", host=server.server_address[0], port=server.port)
-    over = threading.Event()
+    stopped = threading.Event()
     server.start()
     for status in statuses:
-        threading.Thread(target=_ask_for_ends, args=(status, settings, bootstrap, over), daemon=True).start()
+        threading.Thread(target=_poll_end_offsets, args=(status, settings, bootstrap, stopped), daemon=True).start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         server.close()
 
 
-def _bind(status: _ProcessStatus, chosen: str | None) -> StatusServer | None:
-    if chosen == "":
+def _bind(status: _ProcessStatus, metrics_address: str | None) -> StatusServer | None:
+    if metrics_address == "":
         return None
-    host, port = parse_worker_address(chosen or DEFAULT_ADDRESS, index=0)
+    host, port = parse_worker_address(metrics_address or DEFAULT_ADDRESS, index=0)
     try:
         return StatusServer(host, port, status, status.exposition)
     except OSError as error:
-        why = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
-        if chosen:
-            raise UsageError(why) from None
-        log.warning("no metrics", why=why)
+        reason = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
+        if metrics_address:
+            raise UsageError(reason) from None
+        log.warning("no metrics", why=reason)
         return None
 
 
-def _ask_for_ends(status: PublisherStatus, settings: Settings, bootstrap: str, over: threading.Event) -> None:
+def _poll_end_offsets(status: PublisherStatus, settings: Settings, bootstrap: str, stopped: threading.Event) -> None:
     admin = None
-    while not over.wait(OFFSET_POLL_INTERVAL_S):
-        if not status.places:
+    while not stopped.wait(OFFSET_POLL_INTERVAL_S):
+        if not status.topic_partitions:
             continue
         # An outage already shows in /ready and in the lag_seconds metric.
         with suppress(EpochfenceError, KafkaException):
             if admin is None:
                 admin = create_reconnecting_admin(admin_config(settings, bootstrap))
-            status.note_ends({number: end for (_, number), end in fetch_stable_offsets(admin, status.places).items()})
+            status.record_end_offsets(
+                {partition: end for (_, partition), end in fetch_stable_offsets(admin, status.topic_partitions).items()}
+            )
     if admin is not None:
         close_admin(admin)

@@ -21,7 +21,7 @@ from epochfence.audit.stories import merge_undos
 from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
 from epochfence.logger import Log
-from epochfence.operations.publishing.state_files import warn_of_other_log
+from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -30,7 +30,7 @@ from epochfence.stories import State, Story
 log = Log()
 
 _APPLICATION_ID = 0x45465042
-_STORY = TypeAdapter(Story)
+_SUMMARY_ADAPTER = TypeAdapter(Story)
 _TABLES = {
     "purpose": "text TEXT",
     "topic_prefix": "text TEXT",
@@ -41,19 +41,19 @@ _TABLES = {
 }
 
 
-class _Purpose(NamedTuple):
+class _StoreConfig(NamedTuple):
     """The settings that the file's contents depend on, stored space-separated in the `purpose` table."""
 
-    topics: str
+    topic_ids: str
     schema_id: str
-    keeps_answers: str
+    stores_results: str
 
     @property
     def decisions_topic_id(self) -> str:
-        return self.topics.partition(" ")[0]
+        return self.topic_ids.partition(" ")[0]
 
     @classmethod
-    def parse(cls, text: str) -> "_Purpose | None":
+    def parse(cls, text: str) -> "_StoreConfig | None":
         # Release 0.3.0 appended a list of Story's fields. It can be ignored, because newer fields have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
         if len(parts) != len(cls._fields):
@@ -71,11 +71,11 @@ class OutcomeStore:
     """
 
     def __init__(
-        self, path: Path, purpose: str, *, keeps_answers: bool, schema_id: int | None = None, prefix: str = ""
+        self, path: Path, topic_ids: str, *, stores_results: bool, schema_id: int | None = None, prefix: str = ""
     ) -> None:
         self._prefix = prefix
         self._path = path
-        self._keeps_answers = keeps_answers
+        self._stores_results = stores_results
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             # Create it with private permissions. Skip an existing file: closing any descriptor would release this
@@ -86,7 +86,7 @@ class OutcomeStore:
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
         try:
-            self._prepare(_Purpose(purpose, str(schema_id), str(keeps_answers)))
+            self._initialize(_StoreConfig(topic_ids, str(schema_id), str(stores_results)))
         except BaseException:
             self._database.close()
             raise
@@ -97,46 +97,46 @@ class OutcomeStore:
     def __exit__(self, *_: object) -> None:
         self._database.close()
 
-    def _prepare(self, purpose: _Purpose) -> None:
+    def _initialize(self, config: _StoreConfig) -> None:
         """Lock the file, create its tables, and apply any change of configuration."""
-        with self._transaction() as run:
-            run.execute("PRAGMA locking_mode = EXCLUSIVE")
-            is_ours = run.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
-            if not is_ours and run.execute("SELECT 1 FROM sqlite_master").fetchone():
+        with self._transaction() as db:
+            db.execute("PRAGMA locking_mode = EXCLUSIVE")
+            is_publisher_file = db.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
+            if not is_publisher_file and db.execute("SELECT 1 FROM sqlite_master").fetchone():
                 raise UsageError(f"{self._path} is not a file of `epochfence publish`: name another one with --state")
-            run.execute("BEGIN EXCLUSIVE")
-            run.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
+            db.execute("BEGIN EXCLUSIVE")
+            db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
-                run.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
-            run.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
-            row = run.execute("SELECT text FROM purpose").fetchone()
-            earlier = None if row is None else _Purpose.parse(row[0])
-            if earlier is not None and self._is_of_other_log(earlier, purpose):
-                warn_of_other_log(self._path)
-                run.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))
-                earlier = None
+                db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+            db.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
+            row = db.execute("SELECT text FROM purpose").fetchone()
+            previous = None if row is None else _StoreConfig.parse(row[0])
+            if previous is not None and self._belongs_to_other_log(previous, config):
+                warn_state_reset(self._path)
+                db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))
+                previous = None
             # Start over if anything but the schema id has changed.
-            if earlier is None or earlier._replace(schema_id=purpose.schema_id) != purpose:
+            if previous is None or previous._replace(schema_id=config.schema_id) != config:
                 for name in _TABLES:
-                    run.execute(f"DELETE FROM {name}")
-            if earlier != purpose:
+                    db.execute(f"DELETE FROM {name}")
+            if previous != config:
                 log.info("every call will be published", state=str(self._path))
-                call_ids = (key.decode() for (key,) in run.execute("SELECT call_id FROM stories"))
-                run.executemany("REPLACE INTO due VALUES (?)", ((c.encode(),) for c in call_ids if not is_undo(c)))
-            run.execute("DELETE FROM purpose")
-            run.execute("INSERT INTO purpose VALUES (?)", (" ".join(purpose),))
-            run.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
+                call_ids = (key.decode() for (key,) in db.execute("SELECT call_id FROM stories"))
+                db.executemany("REPLACE INTO due VALUES (?)", ((c.encode(),) for c in call_ids if not is_undo(c)))
+            db.execute("DELETE FROM purpose")
+            db.execute("INSERT INTO purpose VALUES (?)", (" ".join(config),))
+            db.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
 
-    def _is_of_other_log(self, earlier: _Purpose, purpose: _Purpose) -> bool:
+    def _belongs_to_other_log(self, previous: _StoreConfig, config: _StoreConfig) -> bool:
         """Compare the topic id and the prefix. Files from release 0.6.0 and earlier store no prefix."""
         row = self._database.execute("SELECT text FROM topic_prefix").fetchone()
-        return row not in (None, (self._prefix,)) or earlier.decisions_topic_id != purpose.decisions_topic_id
+        return row not in (None, (self._prefix,)) or previous.decisions_topic_id != config.decisions_topic_id
 
-    def pin_partition_count(self, topic_id: str, present_count: int) -> int:
+    def pin_partition_count(self, topic_id: str, current_count: int) -> int:
         """Return the topic's partition count at first use. A changed count would break per-call ordering."""
-        with self._transaction() as run:
-            run.execute("INSERT OR IGNORE INTO partition_counts VALUES (?, ?)", (topic_id, present_count))
-            (count,) = run.execute("SELECT count FROM partition_counts WHERE topic_id = ?", (topic_id,)).fetchone()
+        with self._transaction() as db:
+            db.execute("INSERT OR IGNORE INTO partition_counts VALUES (?, ?)", (topic_id, current_count))
+            (count,) = db.execute("SELECT count FROM partition_counts WHERE topic_id = ?", (topic_id,)).fetchone()
         return int(count)
 
     @contextmanager
@@ -151,99 +151,101 @@ class OutcomeStore:
                 raise UsageError(f"{self._path} is not a file of `epochfence publish`, or is damaged") from None
             raise StoreError(f"{self._path}: {error}. If it is damaged, delete it: a start fills it again") from None
 
-    def positions(self) -> dict[int, int]:
+    def load_positions(self) -> dict[int, int]:
         """Return the next offset to read for each partition of `decisions`."""
-        with self._transaction() as run:
-            return dict(run.execute("SELECT number, next_offset FROM positions"))
+        with self._transaction() as db:
+            return dict(db.execute("SELECT number, next_offset FROM positions"))
 
-    def take(self, decided: Iterable[tuple[Decision, Event | None]], positions: Mapping[int, int]) -> None:
+    def apply_decisions(self, decisions: Iterable[tuple[Decision, Event | None]], positions: Mapping[int, int]) -> None:
         """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
-        stories: dict[str, Story] = {}
-        with self._transaction() as run:
-            for decision, event in decided:
-                story = stories.get(decision.call_id) or self._story(decision.call_id)
-                if story is not None and not story.is_continued_by(decision):
-                    self._set_aside(story)
-                    story = None
-                if story is None:
-                    story = Story(decision.call_id)
-                story.take(decision, event)
-                stories[decision.call_id] = story
-            for story in stories.values():
-                self._keep(story)
-            run.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
+        summaries: dict[str, Story] = {}
+        with self._transaction() as db:
+            for decision, event in decisions:
+                summary = summaries.get(decision.call_id) or self._load_summary(decision.call_id)
+                if summary is not None and not summary.is_continued_by(decision):
+                    self._move_to_history(summary)
+                    summary = None
+                if summary is None:
+                    summary = Story(decision.call_id)
+                summary.take(decision, event)
+                summaries[decision.call_id] = summary
+            for summary in summaries.values():
+                self._save_summary(summary)
+            db.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
 
-    def _set_aside(self, story: Story) -> None:
+    def _move_to_history(self, summary: Story) -> None:
         """Retain a call whose id was reused, because its undo may still be unread in another partition."""
-        self._keep(story)
-        key = story.call_id.encode()
-        copy = "REPLACE INTO earlier_stories SELECT call_id, ?, story, answer FROM stories WHERE call_id = ?"
-        self._database.execute(copy, (story.seq, key))
+        self._save_summary(summary)
+        key = summary.call_id.encode()
+        statement = "REPLACE INTO earlier_stories SELECT call_id, ?, story, answer FROM stories WHERE call_id = ?"
+        self._database.execute(statement, (summary.seq, key))
         self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
 
-    def _keep(self, story: Story) -> None:
+    def _save_summary(self, summary: Story) -> None:
         """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
-        if not story.has_state:
+        if not summary.has_state:
             return
-        answer = story.answer if self._keeps_answers else None
-        written = _STORY.dump_json(replace(story, arguments=None, answer=None), exclude_defaults=True)
-        earlier = self._story(story.call_id)
-        self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", (story.call_id.encode(), written, answer))
-        if earlier is not None and (earlier.to_json(), earlier.answer) == (story.to_json(), answer):
+        result = summary.answer if self._stores_results else None
+        summary_json = _SUMMARY_ADAPTER.dump_json(replace(summary, arguments=None, answer=None), exclude_defaults=True)
+        previous = self._load_summary(summary.call_id)
+        self._database.execute(
+            "REPLACE INTO stories VALUES (?, ?, ?)", (summary.call_id.encode(), summary_json, result)
+        )
+        if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
             return
-        if is_undo(story.call_id):
-            self._mark_due(story.undoes)
-        elif _has_record(story):
-            self._mark_due(story.call_id)
+        if is_undo(summary.call_id):
+            self._mark_due(summary.undoes)
+        elif _is_publishable(summary):
+            self._mark_due(summary.call_id)
 
     def _mark_due(self, call_id: str | None) -> None:
         if call_id is not None:
             self._database.execute("REPLACE INTO due VALUES (?)", (call_id.encode(),))
 
-    def _row(self, call_id: str) -> tuple[bytes, bytes | None] | None:
+    def _load_row(self, call_id: str) -> tuple[bytes, bytes | None] | None:
         cursor = self._database.execute("SELECT story, answer FROM stories WHERE call_id = ?", (call_id.encode(),))
         row: tuple[bytes, bytes | None] | None = cursor.fetchone()
         return row
 
-    def _story(self, call_id: str) -> Story | None:
-        row = self._row(call_id)
+    def _load_summary(self, call_id: str) -> Story | None:
+        row = self._load_row(call_id)
         if row is None:
             return None
-        return _parsed(*row)
+        return _parse_summary(*row)
 
-    def _all_stories(self, call_id: str) -> list[Story]:
+    def _load_all_summaries(self, call_id: str) -> list[Story]:
         """Return every call that has used this id, oldest first."""
         statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
         rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
-        return [_parsed(*row) for row in (*rows, self._row(call_id)) if row is not None]
+        return [_parse_summary(*row) for row in (*rows, self._load_row(call_id)) if row is not None]
 
-    def due(self, most: int) -> dict[str, Story | None]:
+    def load_due(self, limit: int) -> dict[str, Story | None]:
         """Return the due calls' summaries, merged with their undos, oldest change first.
 
         A summary is None if only the undo has been read so far. That call becomes due again when it finishes.
         """
-        with self._transaction() as run:
-            rows = run.execute("SELECT call_id FROM due ORDER BY rowid LIMIT ?", (most,)).fetchall()
-            return {key.decode(): self._whole(key.decode()) for (key,) in rows}
+        with self._transaction() as db:
+            rows = db.execute("SELECT call_id FROM due ORDER BY rowid LIMIT ?", (limit,)).fetchall()
+            return {key.decode(): self._load_publishable_summary(key.decode()) for (key,) in rows}
 
-    def _whole(self, call_id: str) -> Story | None:
-        joined = merge_undos([*self._all_stories(call_id), *self._all_stories(undo_id(call_id))])
-        calls = [story for story in joined if story.call_id == call_id and _has_record(story)]
-        return max(calls, key=_precedence, default=None)
+    def _load_publishable_summary(self, call_id: str) -> Story | None:
+        merged = merge_undos([*self._load_all_summaries(call_id), *self._load_all_summaries(undo_id(call_id))])
+        candidates = [summary for summary in merged if summary.call_id == call_id and _is_publishable(summary)]
+        return max(candidates, key=_precedence, default=None)
 
-    def published(self, call_ids: Iterable[str]) -> None:
-        with self._transaction() as run:
-            run.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
-
-
-def _parsed(written: bytes, answer: bytes | None) -> Story:
-    return replace(_STORY.validate_json(written), answer=answer)
+    def mark_published(self, call_ids: Iterable[str]) -> None:
+        with self._transaction() as db:
+            db.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
 
 
-def _precedence(story: Story) -> tuple[bool, bool, int]:
-    return story.state in (State.DONE, State.KEPT), story.state.is_open, story.seq
+def _parse_summary(summary_json: bytes, result: bytes | None) -> Story:
+    return replace(_SUMMARY_ADAPTER.validate_json(summary_json), answer=result)
 
 
-def _has_record(story: Story) -> bool:
+def _precedence(summary: Story) -> tuple[bool, bool, int]:
+    return summary.state in (State.DONE, State.KEPT), summary.state.is_open, summary.seq
+
+
+def _is_publishable(summary: Story) -> bool:
     """Return whether the call has completed or was aborted. A call in forward recovery is still running."""
-    return story.state is not State.RUNNING
+    return summary.state is not State.RUNNING

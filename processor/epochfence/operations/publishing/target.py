@@ -18,7 +18,7 @@ from epochfence.wire.registry import Registry
 
 log = Log()
 
-_USUAL_LIMIT_BYTES = 1_000_000
+_DEFAULT_LIMIT_BYTES = 1_000_000
 """Assumed if this client may not read the topic's max.message.bytes."""
 _FRAMING_BYTES = 4_096
 """Allowance for the key and Kafka's batch framing."""
@@ -26,28 +26,28 @@ _REGISTER_TIMEOUT_MS = 60_000
 """A registry's first write takes much longer than a lookup."""
 
 
-def require_rights(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
+def require_publisher_acls(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
     """Raise AccessError if this client lacks a required `publisher` ACL, ignoring `unused_topics`."""
     unused = {topic_name(prefix, name) for name in unused_topics}
     missing = find_missing_acls(admin, "publisher", prefix, (TOPIC,))
-    needed = [right for right in missing if right.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
-    raise_for_missing_acls("publisher", [right for right in needed if right.name not in unused])
+    required = [acl for acl in missing if acl.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
+    raise_for_missing_acls("publisher", [acl for acl in required if acl.name not in unused])
 
 
-def register_schema(settings: Settings, topic: str, schema_text: str, stopping: Callable[[], bool]) -> int:
+def register_schema(settings: Settings, topic: str, schema_text: str, should_stop: Callable[[], bool]) -> int:
     """Register the schema of a topic's values, and return its id. Raises the errors of `Registry.register`."""
     url = settings.schema_registry_url
     assert url is not None
-    with closing(Registry(url, stopping, log.warning, timeout_ms=_REGISTER_TIMEOUT_MS)) as registry:
+    with closing(Registry(url, should_stop, log.warning, timeout_ms=_REGISTER_TIMEOUT_MS)) as registry:
         return registry.register(f"{topic}-value", schema_text)
 
 
-def record_limit(max_message_bytes: int | None) -> int:
+def get_max_record_bytes(max_message_bytes: int | None) -> int:
     """Return the record size limit for a topic's max.message.bytes, which is None if unknown."""
-    return min(max_message_bytes or _USUAL_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES) - _FRAMING_BYTES
+    return min(max_message_bytes or _DEFAULT_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES) - _FRAMING_BYTES
 
 
-def write_error(topic: str, error: KafkaError) -> ClusterError | UsageError:
+def translate_write_error(topic: str, error: KafkaError) -> ClusterError | UsageError:
     if error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
         return UsageError(f"{topic} refuses a record as too large: raise its max.message.bytes to 1048576")
     if error.code() in UNKNOWN_TOPIC_CODES:
