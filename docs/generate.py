@@ -21,7 +21,7 @@ from docs import verbs
 from epochfence import settings
 from epochfence.log.kafka.acls_by_role import ROLES, TOPIC, get_required_acls
 from epochfence.log.topics import Role, load_topic_specs
-from epochfence.protocol.fold import ROWS, Row
+from epochfence.protocol.fold import ROWS, TransitionRow
 from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict
 from epochfence.simulation.world import ExplorationSettings, Promise
 
@@ -38,7 +38,7 @@ def table() -> str:
     return "\n".join(lines + [f"| {' | '.join(cells(row))} |".replace("|  |", "| |") for row in ROWS])
 
 
-def cells(row: Row) -> tuple[str, str, str, str, str]:
+def cells(row: TransitionRow) -> tuple[str, str, str, str, str]:
     """The five cells of a row: its number, event, record, what it decides, and what that does."""
     words: list[str] = [] if row.verdict is None else [row.verdict]
     if row.reason is not Reason.NONE:

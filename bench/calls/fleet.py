@@ -102,7 +102,7 @@ class Traffic:
             for call_id, incarnation in opened.items():
                 entry = json.dumps({"call": call_id, "tool": f"{agent}/book", "agent": f"{agent}/"}).encode()
                 name = f"conversation/{call_id}"
-                events.append(ledgers.request(_new_id(), name, ledgers.APPEND, entry, None, 0, *sender))
+                events.append(ledgers.build_ledger_request(_new_id(), name, ledgers.APPEND, entry, None, 0, *sender))
                 events.append(Result(_new_id(), call_id, 1, incarnation, _new_id(), Outcome.SUCCESS, _body(), *sender))
             self._send(events)
             deadline_s = time.monotonic() + _DECIDED_S

@@ -25,7 +25,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
 from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.starting import fetch_processor_pid
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
@@ -42,7 +42,7 @@ def fill(path: Path, days: int, each_day: int) -> None:
     """A log with the calls of so many past days, at noon of each. The oldest call still waits for its undo."""
     now_ms, ahead_ms = wall_clock_ms() - days * _DAY_MS - _DAY_MS // 2, wall_clock_ms() - decider.since_boot_ms()
     with mock.patch.multiple(decider, wall_clock_ms=lambda: now_ms, since_boot_ms=lambda: now_ms - ahead_ms):
-        log = decider.Decider(path, Settings().topic_prefix, Parameters(UNTIL_ARCHIVED_MS), None)
+        log = decider.Decider(path, Settings().topic_prefix, Parameters(RETAIN_UNTIL_ARCHIVED_MS), None)
         [owed] = log.decide([_said(_call("owed", now_ms))]).acks
         log.decide([_said(Timeout(new_id(), "owed", 1, owed.offset, Cause.DEADLINE, "bench", now_ms))])
         for day in range(days):

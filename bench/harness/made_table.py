@@ -11,7 +11,7 @@ from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
 from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
 from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, InputPosition, about_no_record
+from epochfence.protocol.decisions import Checkpoint, InputPosition, build_stateless_rejection
 from epochfence.protocol.events import Input, Result, ToolCall
 from epochfence.protocol.fold import fold
 from epochfence.protocol.records import CallRecord
@@ -69,7 +69,7 @@ def seal(stage: Stage) -> None:
     for partition in range(stage.partitions):
         checkpoint = _checkpoint(facts, now_ms)
         at = Input(facts.input_topics[0], partition, 0, now_ms, "")
-        body = encoder.body(about_no_record(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION))
+        body = encoder.body(build_stateless_rejection(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION))
         producer.produce(facts.table_topic, encode_checkpoint(checkpoint), CHECKPOINT_KEY, partition)
         producer.produce(facts.decisions_topic, encoder.value(body, encoder.tail(now_ms, checkpoint)), b"", partition)
     producer.flush()

@@ -16,7 +16,7 @@ from bench.harness.backlog import WrongRunError
 from bench.harness.stage import Stage
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.topics import topic_name
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.clock import wall_clock_ms
@@ -59,7 +59,7 @@ class Probe:
 
     def _ask(self, producer: Producer) -> None:
         for call_id in self._call_ids.values():
-            question = encode_event(question_event("probe", call_id, "bench", wall_clock_ms()))
+            question = encode_event(build_state_query_event("probe", call_id, "bench", wall_clock_ms()))
             producer.produce(topic_name(self._stage.prefix, "timeouts"), question, call_id.encode())
         producer.poll(0)
         self._asked += 1

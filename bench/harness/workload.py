@@ -156,7 +156,9 @@ def fenced_story(
         return f"{chance.getrandbits(128):032x}"
 
     def request(ledger: str, action: str, entry: str | None = None, keep_ms: int = 40_000) -> ToolCall:
-        return ledgers.request(new_id(), ledger, action, entry and entry.encode(), None, keep_ms, "agent", now_ms)
+        return ledgers.build_ledger_request(
+            new_id(), ledger, action, entry and entry.encode(), None, keep_ms, "agent", now_ms
+        )
 
     turn, lane = divmod(number, _CONVERSATIONS_AT_ONCE)
     generation, step = divmod(turn, _CALLS_IN_A_CONVERSATION)

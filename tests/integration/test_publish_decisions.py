@@ -72,7 +72,10 @@ def cancellations(name, count):
 
 
 def ledger_requests(count):
-    return [ledgers.request("e", f"l{n}", ledgers.APPEND, b"entry", None, 0, "", wall_clock_ms()) for n in range(count)]
+    return [
+        ledgers.build_ledger_request("e", f"l{n}", ledgers.APPEND, b"entry", None, 0, "", wall_clock_ms())
+        for n in range(count)
+    ]
 
 
 def published(sandbox):

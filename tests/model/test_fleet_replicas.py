@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from epochfence.engine import task
-from epochfence.protocol.snapshot import mark_of
+from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import EventType
 from epochfence.testing.memory import MemoryConnection
 from tests.support.replicas import finishing
@@ -42,9 +42,9 @@ def test_the_explorer_notices_a_call_that_starts_on_a_stale_view():
 
 def test_the_explorer_notices_a_snapshot_without_a_middle_decision():
     def without_lost_answers(decision):
-        return 0 if decision.event is EventType.RESULT and decision.dispatch else mark_of(decision)
+        return 0 if decision.event is EventType.RESULT and decision.dispatch else to_snapshot_mark(decision)
 
     if not task.__file__.endswith(".py"):
         pytest.skip("compiled code cannot be patched")
-    with mock.patch.object(task, "mark_of", without_lost_answers):
+    with mock.patch.object(task, "to_snapshot_mark", without_lost_answers):
         assert any("a start from the snapshot" in fault for fault in play("plain-lost", second="new").wrong)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.ledgers import LedgerVerdict, is_about_ledger
+from epochfence.protocol.ledgers import LedgerVerdict, is_ledger_decision
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.wire.jsonl import write_decision
 from tests.support.independent.generate import RETENTION_MS, Generator
@@ -119,7 +119,7 @@ def test_rules_3_decide_events_about_calls_as_rules_2_do() -> None:
     older, newer = (LineFold(Parameters(RETENTION_MS, rules_version=version)) for version in (2, 3))
     for line in Generator(4, ledgers=True).lines(3_000):
         before, now = older.decide(line), newer.decide(line)
-        assert is_about_ledger(now) or replace(before, rules_version=3) == now
+        assert is_ledger_decision(now) or replace(before, rules_version=3) == now
 
 
 def test_fold_agrees_when_nothing_is_forgotten() -> None:

@@ -32,13 +32,13 @@ def test_the_shop_the_reports_and_the_preview_are_those_of_the_model(exploration
 
 
 def each_release_is_the_last():
-    release = holds.release
+    release = holds.build_release
 
     def mutant(now, holder, group):
         entry = release(now, holder, group)
         return entry and replace(entry, is_last=True)
 
-    return mock.patch.object(holds, "release", mutant)
+    return mock.patch.object(holds, "build_release", mutant)
 
 
 def an_inner_call_goes_alone():

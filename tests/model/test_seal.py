@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 from epochfence.cli import explore as explore_verb
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.protocol.seal import Head as ProductHead
 from epochfence.protocol.seal import Seal as ProductSeal
+from epochfence.protocol.seal import SealHead as ProductHead
 from epochfence.simulation.seal_model import (
     ALL,
     PARTITIONS,
@@ -76,7 +76,7 @@ def test_the_explorer_tries_the_seal_that_runs_in_production(monkeypatch: pytest
     sound = explore(["explore", "--seal", "--states", "100", "--json"])
     assert sound.exit_code == 0
     assert json.loads(sound.output) == {"orders": 100, "races": 100, "complete": False, "broken": {}}
-    monkeypatch.setattr(ProductSeal, "_drop", lambda seal: None)
+    monkeypatch.setattr(ProductSeal, "_void_current_run", lambda seal: None)
     broken = explore(["explore", "--seal", "--states", "100"])
     assert broken.exit_code == 1
     assert "PROPERTY FAIL" in broken.output
@@ -210,8 +210,8 @@ def as_the_product_reads(
         if checkpoint is not None:
             chain = SimpleNamespace(decisions=checkpoint.chain)
             checkpoint = SimpleNamespace(seq=checkpoint.seq, chain=chain, continues=checkpoint.continues)
-        sealed += seal.take(decision, decision.seq, checkpoint)
-    return sealed, seal.take_void(), seal.unsealed
+        sealed += seal.add(decision, decision.seq, checkpoint)
+    return sealed, seal.drain_void(), seal.unsealed
 
 
 def as_the_model_reads(

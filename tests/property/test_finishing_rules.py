@@ -4,7 +4,7 @@ import random
 from itertools import product
 
 from epochfence.calls.finishing import rules
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]
 FLAGS = ("runs_here", "may_try", "has_tried", "has_started", "has_inner_calls")
@@ -13,7 +13,7 @@ CLOCKS = ("now_ms", "opened_ms", "try_at_ms", "look_at_ms", "asked_ms", "found_n
 
 def random_case(chance):
     options = rules.FinishOptions(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
-    tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2), retry_after_ms=chance.choice(TIMES_MS))
+    tries = Attempts(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2), retry_after_ms=chance.choice(TIMES_MS))
     flags = {name: chance.random() < 0.5 for name in FLAGS}
     clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
     return options, rules.FinishingInputs(tries, **flags, **clocks)
@@ -53,8 +53,8 @@ def checked_action(options, doubt):
 
 
 def test_the_first_ending_is_final_unless_a_dropped_call_is_taken_back():
-    for first, second in product(Ending, repeat=2):
-        tries = rules.set_outcome(rules.set_outcome(Tries(), first), second)
-        is_overruled = first is Ending.DROPPED and second is Ending.TAKEN_BACK
-        assert tries.ending is (second if is_overruled else first)
+    for first, second in product(AttemptOutcome, repeat=2):
+        tries = rules.set_outcome(rules.set_outcome(Attempts(), first), second)
+        is_overruled = first is AttemptOutcome.DROPPED and second is AttemptOutcome.ROLLED_BACK
+        assert tries.outcome is (second if is_overruled else first)
         assert rules.start_attempt(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries

@@ -20,7 +20,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.partition import Partition
-from epochfence.protocol.records import REMEMBERED_ORPHANS, CallRecord
+from epochfence.protocol.records import MAX_REMEMBERED_ORPHANS, CallRecord
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Outcome, Policy, Reason, Status, Verdict
 from epochfence.simulation.properties import check
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -173,7 +173,7 @@ class FoldMachine(RuleBasedStateMachine):
         stream_time_ms = self.partition.stream_time_ms
         ended = self.partition.end_transaction(None)
         assert self.partition.stream_time_ms >= stream_time_ms
-        for call_id in ended.forgotten:
+        for call_id in ended.expired:
             assert call_id not in open_before, "a call that is open was forgotten"
             assert call_id not in self.partition.calls
         for call_id, record in ended.changed.items():
@@ -202,7 +202,7 @@ class FoldMachine(RuleBasedStateMachine):
     def abort(self, at_the_end: bool) -> None:
         if at_the_end:
             self.end()
-        self.partition.undo()
+        self.partition.abort()
         self.pending = []
         assert contents(self.partition) == contents(self.twin), "an abort left something behind"
 
@@ -217,7 +217,13 @@ class FoldMachine(RuleBasedStateMachine):
 
 
 def contents(partition: Partition) -> Any:
-    return partition.seq, partition.stream_time_ms, partition.parameters, partition.calls, list(partition._closed)
+    return (
+        partition.seq,
+        partition.stream_time_ms,
+        partition.parameters,
+        partition.calls,
+        list(partition._call_expiry_queue),
+    )
 
 
 def assert_rules(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> None:
@@ -227,7 +233,7 @@ def assert_rules(before: CallRecord | None, after: CallRecord | None, decision: 
         return
     assert after.seq == decision.seq
     assert after.call_seq == decision.call_seq
-    assert len(after.remembered_orphans) <= REMEMBERED_ORPHANS
+    assert len(after.remembered_orphans) <= MAX_REMEMBERED_ORPHANS
     assert after.evidence is None or len(after.evidence) <= MAX_BODY_BYTES
     asked_for = after.unsettled or after.has_reported_effect
     assert asked_for or not after.cleanup_in_flight, "a clean-up is for what is unsettled or reported"

@@ -21,7 +21,7 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
+from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
 from epochfence.protocol.events import Event
 from epochfence.protocol.records import CallRecord, RememberedOrphan
 from epochfence.protocol.vocabulary import RULES_VERSION, Orphans, Outcome, Status
@@ -54,7 +54,7 @@ OUTPUTS = OutputDecoder(NoLookup())
 
 
 def request(action: str, body: bytes | None = None, expect: int | None = None, event_id: str = "r") -> Event:
-    return ledgers.request(event_id, "conversation/1", action, body, expect, 40_000, "agent", 0)
+    return ledgers.build_ledger_request(event_id, "conversation/1", action, body, expect, 40_000, "agent", 0)
 
 
 FENCED = call(labels={"conversation": "1"}, orphans=Orphans.COMPENSATE, idempotency_key="")
@@ -120,7 +120,7 @@ def test_a_record_that_is_too_large_to_be_read_is_not_opened() -> None:
 
 def test_ids_that_admission_refuses_are_not_opened() -> None:
     """Here each id is in the right partition, because there is only one."""
-    nameless = replace(request(ledgers.CLOSE), call_id=ledgers.PREFIX)
+    nameless = replace(request(ledgers.CLOSE), call_id=ledgers.LEDGER_PREFIX)
     assert told([call(call_id=""), call(call_id="\0"), call(call_id="x" * 257), nameless]).fell_back == 4
 
 
@@ -128,7 +128,7 @@ def test_late_successes_that_look_usual_and_are_not() -> None:
     assert told([call(), timeout(1), result(0)]).fell_back == 1
     both = told([call(), timeout(1), compensation(2)])
     for side in (both.fused, both.folded):
-        side.closed.put(replace(side.partition.record("7"), arguments=None))  # as rules 1 have left it
+        side.closed.put(replace(side.partition.get_record("7"), arguments=None))  # as rules 1 have left it
     both.decide(arrived(result(1)), 5)
     both.commit()
     assert both.fell_back == 1
@@ -213,9 +213,9 @@ def test_each_end_of_a_doubt_is_counted_on_both_paths() -> None:
     metrics = Metrics(WorkerHealth("main-0", Settings.model_construct()))
     for committed in both.committed:
         metrics.on_commit(0, committed)
-    ends = Counter(map(doubt_end_of, archive.decisions()))
+    ends = Counter(map(classify_doubt_resolution, archive.decisions()))
     lines = metrics.render("")[0].decode().splitlines()
-    for how in DoubtEnd:
+    for how in DoubtResolution:
         assert ends[how] > 0
         assert f'epochfence_doubts_ended_total{{how="{how}"}} {ends[how]}.0' in lines
 
@@ -235,8 +235,8 @@ def test_random_and_damaged_events() -> None:
         both = live_at_random(seed, 1_500, on_disk=seed == 3)
         assert 0 < both.fell_back < len(both.decisions) * 0.7
         for decision in map(OUTPUTS.decision, both.decisions):
-            answer = ledgers.ledger_answer(decision)
-            met[answer.said if answer else None] += 1
+            answer = ledgers.parse_ledger_response(decision)
+            met[answer.verdict if answer else None] += 1
             met[decision.verdict, decision.reason, decision.dispatch is not None, decision.orphaned_effect] += 1
     assert all(met[said] for said in ledgers.LedgerVerdict)
     assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in TEMPLATES)

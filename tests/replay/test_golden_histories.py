@@ -15,8 +15,8 @@ from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import LogRecord
-from epochfence.protocol.admission import Parameters, refusal
-from epochfence.protocol.fold import first_row
+from epochfence.protocol.admission import Parameters, check_admission
+from epochfence.protocol.fold import match_row
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Cause, Reason, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record, event_decoders
@@ -92,10 +92,13 @@ def test_the_golden_history_of_every_row_has_every_row_and_every_reason_of_a_sen
         record = inputs[decision.input.topic, decision.input.offset]
         event = decoders[decision.input.topic](record.key, record.value)
         there = lies_in(0, record.key, facts.partition_count)
-        if event is not None and refusal(event, record.key, there, decision.input, partition.parameters) is None:
+        if (
+            event is not None
+            and check_admission(event, record.key, there, decision.input, partition.parameters) is None
+        ):
             call = partition.calls.get(event.call_id)
-            rows.add(first_row(call, event, partition.parameters.max_body_bytes).number)
-        partition.decide_again(decision, event, record.key, decision.call_id, there, decision.input)
+            rows.add(match_row(call, event, partition.parameters.max_body_bytes).number)
+        partition.replay_decision(decision, event, record.key, decision.call_id, there, decision.input)
         if decision.checkpoint is not None:
             partition.end_transaction(decision.checkpoint.stream_time_ms)
             partition.commit()

@@ -19,7 +19,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file import archived, records
 from epochfence.log.file.database import LogFile
 from epochfence.operations import archive_file, archive_folder
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.conventions.ledgers import key_use
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
@@ -156,7 +156,7 @@ def open_work(log, kind):
     return "outer"
 
 
-@pytest.mark.parametrize("retention_ms", [UNTIL_ARCHIVED_MS, 3 * DAY_MS])
+@pytest.mark.parametrize("retention_ms", [RETAIN_UNTIL_ARCHIVED_MS, 3 * DAY_MS])
 @pytest.mark.parametrize("kind", ["undo", "rollback", "inner", "start"])
 def test_an_archive_stops_before_what_open_work_needs(path, tmp_path, kind, retention_ms):
     with FastLog(path, 100, Parameters(retention_ms)) as log:
@@ -175,7 +175,7 @@ def test_an_archive_stops_before_what_open_work_needs(path, tmp_path, kind, rete
                 row[2] for n in range(4) for row in file.read_rows("tool-calls", n, 0, file.end_offset("tool-calls", n))
             }
         assert (b"needed" in calls, b"earlier" in calls) == (True, False)
-        assert is_remembered(log, "needed") == (retention_ms == UNTIL_ARCHIVED_MS)
+        assert is_remembered(log, "needed") == (retention_ms == RETAIN_UNTIL_ARCHIVED_MS)
 
 
 def test_a_closed_call_that_needs_a_person_stays(path, tmp_path):

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Timeout, ToolCall
-from epochfence.protocol.ledgers import request
+from epochfence.protocol.ledgers import build_ledger_request
 from epochfence.protocol.vocabulary import RULES_VERSION, Cause, Orphans, Outcome, Policy
 from epochfence.simulation.traces import ALL, EIGHT, NamedTrace, named
 from epochfence.wire.codec import encode_event, frame
@@ -70,7 +70,7 @@ def all_logs() -> Iterator[Recorder]:
 
 
 def _request(action: str, body: bytes | None = None, expect: int | None = None, **more: object) -> ToolCall:
-    return replace(request("", "trip-7", action, body, expect, 0, "planner", START_MS), **more)  # type: ignore[arg-type]
+    return replace(build_ledger_request("", "trip-7", action, body, expect, 0, "planner", START_MS), **more)  # type: ignore[arg-type]
 
 
 def _ledger_rows() -> Recorder:

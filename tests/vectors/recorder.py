@@ -143,7 +143,7 @@ class Recorder:
         event = record.event
         if not isinstance(event, Result | Compensation) or event.incarnation != RECORDS_OWN:
             return record
-        known = self._partition.record(event.call_id)
+        known = self._partition.get_record(event.call_id)
         own = known.incarnation if known is not None and known.incarnation is not None else RECORDS_OWN
         return said(replace(event, incarnation=own), key=record.key, timestamp_ms=record.timestamp_ms)
 

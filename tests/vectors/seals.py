@@ -5,7 +5,7 @@ from typing import Any
 
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
-from epochfence.protocol.seal import Head, Seal
+from epochfence.protocol.seal import Seal, SealHead
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from tests.support.logs import builders
 from tests.vectors.recorder import Recorder, said
@@ -55,12 +55,12 @@ def all_seals() -> Iterator[dict[str, Any]]:
 
 def _line(name: str, sentence: str, *runs: list[bytes]) -> dict[str, Any]:
     values = [value for run in runs for value in run]
-    decoder, seal = OutputDecoder(NoLookup()), Seal[int](Head(0, bytes(32)))
+    decoder, seal = OutputDecoder(NoLookup()), Seal[int](SealHead(0, bytes(32)))
     counts, is_lost = [], False
     for number, value in enumerate(values):
         seq, checkpoint = decoder.glance(value)
-        run = seal.take(number, seq, checkpoint)
-        if run and seal.missing is not None:
+        run = seal.add(number, seq, checkpoint)
+        if run and seal.missing_seq is not None:
             is_lost = True
             break
         counts += run
@@ -69,5 +69,5 @@ def _line(name: str, sentence: str, *runs: list[bytes]) -> dict[str, Any]:
         "sentence": sentence,
         "decisions": [value.hex() for value in values],
         "counts": counts,
-        "lost": is_lost or seal.cut_off is not None,
+        "lost": is_lost or seal.cut_off_seq is not None,
     }

@@ -29,9 +29,9 @@ from epochfence.errors import UsageError
 from epochfence.log.file.paths import is_file_address
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.ledgers import PREFIX, ledger_answer
+from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
@@ -199,14 +199,14 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
         if is_undo(call_id):
             undos.setdefault(call_id, CallView(call_id)).take(decision)
             continue
-        if decision.verdict is Verdict.OPEN and dispatch is not None and block_of(call_id, dispatch.tool) is None:
+        if decision.verdict is Verdict.OPEN and dispatch is not None and get_block_kind(call_id, dispatch.tool) is None:
             ref = CallRef(call_id, dispatch.incarnation)
             mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch)
             calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, mismatches, CallView(call_id))
         if call_id in calls:
             calls[call_id].view.take(decision)
     for call_id, call in calls.items():
-        undo = undos.get(undo_id(call_id))
+        undo = undos.get(to_undo_id(call_id))
         if undo is not None and undo.has_state:
             call.view = call.view.with_undo(undo)
     return list(calls.values())
@@ -257,14 +257,16 @@ def _check_before_values(
     Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
     """
     calls_with_before = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
-    call_by_ledger = {PREFIX + to_stored_name(ledgers.start(call.ref).name): call for call in calls_with_before}
+    call_by_ledger = {
+        LEDGER_PREFIX + to_stored_name(ledgers.tool_start(call.ref).name): call for call in calls_with_before
+    }
     if not call_by_ledger:
         return
     for decision in decisions:
         call = call_by_ledger.get(decision.call_id)
         response = None
         if call is not None:
-            response = ledger_answer(decision)
+            response = parse_ledger_response(decision)
         if call is None or response is None or response.body is None:
             continue
         try:

@@ -19,7 +19,7 @@ from epochfence.audit.verify_findings import FindingKind
 from epochfence.audit.verify_on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result
-from epochfence.protocol.values import reduced
+from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
 
 FindingCallback = Callable[[FindingKind, str], None]
@@ -46,7 +46,7 @@ class _LoggedDispatch:
         self.timestamp_ms = timestamp_ms
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 @mypyc_attr(acyclic=True)
@@ -79,7 +79,7 @@ class _TrackedCall:
         self.dispatch_unknown = dispatch_unknown
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 class CallInvariantChecker:

@@ -15,16 +15,16 @@ from typing import NamedTuple
 from epochfence.audit.archive import Archive, create_decision_reader
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
-from epochfence.protocol.conventions.remarks import remark_of
+from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
-from epochfence.protocol.ledgers import PREFIX, is_about_ledger, is_request
+from epochfence.protocol.ledgers import LEDGER_PREFIX, is_ledger_decision, is_ledger_request
 from epochfence.wire.codec import DecisionEncoder, OutputDecoder, encode_event, event_decoders
 
 ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"
 """Message fragment that verification uses for erased records."""
-_ERASED_LEDGER_ID = PREFIX + ERASED
+_ERASED_LEDGER_ID = LEDGER_PREFIX + ERASED
 _get_encoder = cache(DecisionEncoder)
 
 
@@ -35,7 +35,7 @@ def is_marked_erased(decision: Decision) -> bool:
 
 def _erase_event_id(event_id: str) -> str:
     """Drop the detail from an id of the form `REASON/NONCE DETAIL`. A call's outcome depends on the reason code."""
-    reason_code = remark_of(event_id).why
+    reason_code = parse_event_reason(event_id).code
     if reason_code:
         # 33 = the slash and the 32 hex digits of the nonce.
         return f"{event_id[: len(reason_code) + 33]} {ERASED}"
@@ -45,7 +45,7 @@ def _erase_event_id(event_id: str) -> str:
 def erase_event(event: Event) -> Event:
     event_id = _erase_event_id(event.event_id)
     if type(event) is ToolCall:
-        call_id = _ERASED_LEDGER_ID if is_request(event) else event.call_id
+        call_id = _ERASED_LEDGER_ID if is_ledger_request(event) else event.call_id
         return replace(event, event_id=event_id, call_id=call_id, arguments=None, labels={})
     if type(event) is Timeout:
         return replace(event, event_id=event_id)
@@ -55,7 +55,7 @@ def erase_event(event: Event) -> Event:
 def erase_decision(decision: Decision) -> Decision:
     erased_input = replace(decision.input, event_id=_erase_event_id(decision.input.event_id))
     dispatch = decision.dispatch
-    if is_about_ledger(decision):
+    if is_ledger_decision(decision):
         # The payload is a header line with the ledger's state, followed by the entry.
         header_line = None
         if decision.payload is not None:

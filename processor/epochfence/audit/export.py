@@ -32,7 +32,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.seal import Head
+from epochfence.protocol.seal import SealHead
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.system.files import sync_to_disk
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
@@ -271,7 +271,7 @@ class _PartitionExport:
         """Yield every record of `decisions`, valid or not, while tracking `rules_version` and the end checkpoint."""
         head = None
         if self._start_checkpoint is not None:
-            head = Head(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
+            head = SealHead(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
         for logged, seals_a_run in create_decision_reader(self._log, self._partition).whole_transactions(bounds, head):
             if logged.decision is not None:
                 self.rules_version = max(self.rules_version, logged.decision.rules_version)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from epochfence.audit.archive import Archive, Decided, describe_missing_data, read_decisions
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.what_if import CAVEAT, Position
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
 from epochfence.wire.routing import partition_of
@@ -153,7 +153,7 @@ class _PartitionSimulation:
         """Feed the event to the naive planner, and track the call's real outcome."""
         decision = decided.decision
         call_id = decided.decision.call_id
-        if decision.is_question or is_about_ledger(decision):
+        if decision.is_question or is_ledger_decision(decision):
             return
         self._result.decisions += 1
         if decision.event is EventType.NONE:

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from epochfence.audit.stories import MAX_CLOCK_SKEW_MS
 from epochfence.call_view import CallView, State
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.finishing import finished_by
-from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, undo_id
+from epochfence.protocol.conventions.finishing import parse_finished_by
+from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.sentences import is_named, reason_of
@@ -117,7 +117,7 @@ class CallIndex:
             if decision.verdict is not Verdict.COMMIT:
                 return
             # Fast path for a plain success.
-            if finished_by(decision) is None:
+            if parse_finished_by(decision) is None:
                 self._add_success(decision)
                 return
         key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
@@ -146,7 +146,7 @@ class CallIndex:
         started_ms = decision.input.timestamp_ms if view is None else view.began_ms
         tool = decision.tool or ("" if view is None else view.tool)
         self._pending_successes.append(
-            (call_id, tool, started_ms, None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else undo_id(call_id))
+            (call_id, tool, started_ms, None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else to_undo_id(call_id))
         )
         if len(self._pending_successes) >= _BATCH_SIZE:
             self._flush()
@@ -274,7 +274,7 @@ class CallIndex:
 def _to_columns(view: CallView) -> tuple[object, ...]:
     """Return the non-key columns of a row in `others`."""
     columns = view.tool, view.state, reason_of(view), view.is_unchecked, view.is_finished, view.began_ms
-    return *columns, is_undo(view.call_id), undo_id(view.call_id) if view.is_success else None, pickle.dumps(view)
+    return *columns, is_undo(view.call_id), to_undo_id(view.call_id) if view.is_success else None, pickle.dumps(view)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
 from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
 from epochfence.stories import Story
@@ -642,7 +642,7 @@ class _PartitionTally:
         report = self._report
         decision = decided.decision
         timestamp_ms = decided.timestamp_ms
-        if decision.is_question or is_about_ledger(decision):
+        if decision.is_question or is_ledger_decision(decision):
             return
         if report.first_ms is None:
             report.first_ms = timestamp_ms

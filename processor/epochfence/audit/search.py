@@ -18,10 +18,10 @@ from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import OWN_LABELS
-from epochfence.protocol.conventions.remarks import remark_of
+from epochfence.protocol.conventions.relations import RESERVED_LABELS
+from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
-from epochfence.protocol.ledgers import is_request
+from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.stories import Story
 from epochfence.stories.bodies import arguments_in, as_text
 from epochfence.stories.sentences import function_name, is_named
@@ -170,17 +170,17 @@ def _scan_for_uuid(log: Archive, uuid: str, within: TimeRange) -> Iterator[tuple
 
 
 def _get_searchable_fields(event: Event) -> list[bytes]:
-    if is_request(event):
+    if is_ledger_request(event):
         return []
     if isinstance(event, ToolCall):
-        labels = (value if name in OWN_LABELS else f"{name}={value}" for name, value in event.labels.items())
+        labels = (value if name in RESERVED_LABELS else f"{name}={value}" for name, value in event.labels.items())
         arguments = event.arguments or b""
         # Strip the MCP proxy's envelope, whose own ids would cause false matches.
         if b'"request":' in arguments:
             arguments = as_text(arguments_in(arguments)).encode()
         return [*map(str.encode, (event.call_id, event.tool, event.idempotency_key, *labels)), arguments]
     if isinstance(event, Result | Compensation):
-        return [event.payload or b"", *map(str.encode, remark_of(event.event_id))]
+        return [event.payload or b"", *map(str.encode, parse_event_reason(event.event_id))]
     return []
 
 
@@ -192,7 +192,7 @@ def read_tool_names(log: Archive) -> set[str]:
         history = log.partition(partition)
         for record in history.read(topic, *history.bounds(topic)):
             call = decode(record.key, record.value)
-            if isinstance(call, ToolCall) and not is_request(call) and len(tools) < _MAX_TOOLS:
+            if isinstance(call, ToolCall) and not is_ledger_request(call) and len(tools) < _MAX_TOOLS:
                 tools.add(call.tool)
     return tools
 

@@ -17,7 +17,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
-from epochfence.protocol.conventions.relations import is_undo, success_seq_of
+from epochfence.protocol.conventions.relations import is_undo, parse_success_seq
 from epochfence.protocol.decisions import Decision
 from epochfence.stories import State, Story
 from epochfence.wire.routing import partition_of
@@ -87,7 +87,7 @@ def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[Committe
 
 def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: Story) -> Story | None:
     """Merge an undo call with the successful call that its label points to. Returns None if that is not found."""
-    seq = success_seq_of(undo.labels)
+    seq = parse_success_seq(undo.labels)
     if not seq or undo.undoes is None:
         return None
     partition = partition_of(undo.undoes.encode(), log.facts.partition_count)

@@ -17,7 +17,7 @@ from epochfence.audit.archive import Archive, read_records_at, read_sealed, requ
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
-from epochfence.protocol.conventions.relations import conversation_of, is_undo, order_of, undo_id
+from epochfence.protocol.conventions.relations import get_conversation, is_undo, parse_undo_order, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
@@ -40,7 +40,7 @@ def read_summaries(
     history off at the given seq of each partition. Raises ClusterError if the cluster is unreachable, and LogError if a
     decision is corrupt.
     """
-    undo_ids = (undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
+    undo_ids = (to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
     summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
     loaded = {(summary.call_id, summary.incarnation) for summary in summaries}
     missing_target_ids = {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
@@ -68,7 +68,7 @@ def _load_parent_states(log: Archive, summaries: list[Story]) -> list[Story]:
         if not pending:
             break
         since_ms = max(0, min(summary.began_ms for summary, _ in pending) - MAX_CLOCK_SKEW_MS)
-        new_ids = {call_id for _, parent in pending for call_id in (parent, undo_id(parent))} - fetched_ids
+        new_ids = {call_id for _, parent in pending for call_id in (parent, to_undo_id(parent))} - fetched_ids
         fetched_ids |= new_ids
         ancestors += _read_unmerged(log, new_ids, since_ms)
         by_id: dict[str, list[Story]] = {}
@@ -93,7 +93,7 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
     unmatched_undos = []
     for summary in sorted(summaries, key=lambda summary: (is_undo(summary.call_id), summary.began_ms)):
         if not is_undo(summary.call_id):
-            by_undo_id.setdefault(undo_id(summary.call_id), []).append(summary)
+            by_undo_id.setdefault(to_undo_id(summary.call_id), []).append(summary)
             continue
         calls = by_undo_id.get(summary.call_id, [])
         target = _find_undo_target(summary, calls)
@@ -107,7 +107,7 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
 
 def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
     """Pick the incarnation that an undo call rolls back: by its labels if available, otherwise by time."""
-    order = order_of(undo.labels)
+    order = parse_undo_order(undo.labels)
     if order is None:
         return _find_incarnation_at(undo.began_ms, calls)
     return next((call for call in calls if call.incarnation == order.incarnation), None)
@@ -237,7 +237,7 @@ def read_conversation(log: Archive, conversation: str, within: TimeRange) -> lis
         for record in records:
             if any(needle in (record.value or b"") for needle in needles):
                 call = decode(record.key, record.value)
-                if isinstance(call, ToolCall) and conversation_of(call.call_id, call.labels) == conversation:
+                if isinstance(call, ToolCall) and get_conversation(call.call_id, call.labels) == conversation:
                     opened_ms.setdefault(call.call_id, record.timestamp_ms)
                     offsets.setdefault(call.call_id, []).append(record.offset)
     if not opened_ms:

@@ -26,8 +26,8 @@ from epochfence.audit.render.decision_sentences import explain_decision, format_
 from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.log.interface import LogRecord, PartitionHistory
-from epochfence.protocol.conventions.relations import undo_id
-from epochfence.protocol.conventions.remarks import remark_of
+from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
@@ -106,7 +106,7 @@ class Moment:
     @property
     def remark(self) -> str:
         """The reason code and detail that the sender attached to the event, or an empty string."""
-        return ": ".join(filter(None, remark_of(self.decision.input.event_id)))
+        return ": ".join(filter(None, parse_event_reason(self.decision.input.event_id)))
 
     def to_json(self) -> dict[str, Any]:
         """The moment as JSON data, including bodies."""
@@ -299,7 +299,7 @@ def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[
         if timeline.story and timeline.story.is_success
     }
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
-    ids_to_read = [undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
+    ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
     for summary in read_summaries(log, ids_to_read, since_ms):
         if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:
             timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)

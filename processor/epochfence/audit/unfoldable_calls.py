@@ -13,9 +13,9 @@ from mypy_extensions import mypyc_attr
 
 from epochfence.audit.verify_on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import key_in_table, ledger_answer
-from epochfence.protocol.records import CallRecord, lost_arguments
-from epochfence.protocol.values import reduced
+from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
+from epochfence.protocol.records import CallRecord, has_dropped_arguments
+from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 
 
@@ -47,7 +47,7 @@ class _UnreplayableCall:
         self.is_expiry_unknown = is_expiry_unknown
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 class UnreplayableCalls:
@@ -74,7 +74,7 @@ class UnreplayableCalls:
         if record is not None:
             call.settled_epoch = record.settled_epoch
             call.closed_at_ms = record.closed_at_ms
-            call.lost_arguments = lost_arguments(record)
+            call.lost_arguments = has_dropped_arguments(record)
             if record.closed_at_ms is not None:
                 self._expiry_queue.append((record.closed_at_ms, call_id))
 
@@ -154,11 +154,11 @@ class UnreplayableLedgers:
 
         Ledgers with an incarnation below `first_incarnation` predate the verified range.
         """
-        key = key_in_table(decision.call_id)
-        response = ledger_answer(decision)
+        key = to_table_key(decision.call_id)
+        response = parse_ledger_response(decision)
         incarnation = None
         if response is not None:
-            incarnation = response.ledger.incarnation
+            incarnation = response.state.incarnation
         if incarnation is not None and (is_input_missing or incarnation < first_incarnation):
             self._incarnations[key] = incarnation
         elif response is not None and incarnation != self._incarnations.get(key):

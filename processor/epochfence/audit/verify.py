@@ -63,12 +63,12 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.archive_marks import is_archive_query
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.decisions import Chain, Checkpoint, Decision
 from epochfence.protocol.events import Event
-from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key, key_in_table
+from epochfence.protocol.ledgers import is_ledger_decision, is_ledger_key, to_table_key
 from epochfence.protocol.partition import Partition
-from epochfence.protocol.seal import Head
+from epochfence.protocol.seal import SealHead
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Skipped, Walk, unknown_schema
@@ -98,7 +98,7 @@ class DecisionCounter:
         counts = self._proof.counts
         counts["decisions"] += 1
         counter_name = _COUNTER_BY_VERDICT.get(decision.verdict)
-        if counter_name is not None and (decision.call_seq or not is_about_ledger(decision)):
+        if counter_name is not None and (decision.call_seq or not is_ledger_decision(decision)):
             counts[counter_name] += 1
         if decision.orphaned_effect:
             counts["orphaned_effects"] += 1
@@ -610,11 +610,11 @@ class _PartitionVerifier:
         if fault is not None:
             self._report(FindingKind.SNAPSHOT, transaction[-1].offset, transaction[-1].decision, fault)
 
-    def _get_initial_head(self, extent: Extent) -> Head | None:
+    def _get_initial_head(self, extent: Extent) -> SealHead | None:
         checkpoint = extent.begins_after
         if checkpoint is None:
             return None
-        return Head(checkpoint.seq, checkpoint.chain.decisions)
+        return SealHead(checkpoint.seq, checkpoint.chain.decisions)
 
     def _record_void_run(self, decisions: list[LoggedDecision]) -> None:
         """List void decisions. If they hash correctly, their checkpoint's predecessor link is corrupt: report that."""
@@ -730,8 +730,8 @@ class _PartitionVerifier:
         )
         for call_id in unreplayable_ids:
             self._calls.drop_call(call_id)
-        self._invariants.evict((*table_changes.forgotten, *expired_ids))
-        self._diverged.difference_update(table_changes.forgotten)
+        self._invariants.evict((*table_changes.expired, *expired_ids))
+        self._diverged.difference_update(table_changes.expired)
         # Stream time is capped by the processor's clock, but never decreases.
         stream_time_ms = max(self._partition.stream_time_ms, min(newest_ms, clock_ms))
         self._check_checkpoint(transaction[-1], first.seq, checkpoint, has_missing_inputs, stream_time_ms)
@@ -749,7 +749,7 @@ class _PartitionVerifier:
         """Whether this is `epochfence archive` briefly shortening a log file's retention, or restoring it."""
         previous = self._partition.parameters
         return (
-            UNTIL_ARCHIVED_MS in (parameters.retention_ms, previous.retention_ms)
+            RETAIN_UNTIL_ARCHIVED_MS in (parameters.retention_ms, previous.retention_ms)
             and parameters.max_body_bytes == previous.max_body_bytes
             and all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
         )
@@ -848,7 +848,7 @@ class _PartitionVerifier:
         event = None
         if decision.reason is Reason.REPAIRED:
             self._partition.rules_version = decision.rules_version
-            self._repairs.add(logged, decision, self._partition.repaired(decision.input), _DECISION_FIELDS)
+            self._repairs.add(logged, decision, self._partition.decide_repair(decision.input), _DECISION_FIELDS)
         else:
             event = self._replay_input(logged, decision)
         if decision.call_seq and decision.call_id in self._unreplayable_calls:
@@ -900,15 +900,15 @@ class _PartitionVerifier:
     def _mark_unreplayable(self, decision: Decision) -> None:
         """Stop replaying the decision's call or ledger, because its input is unavailable."""
         if decision.call_seq:
-            self._unreplayable_calls.add_missing_input(decision.call_id, self._partition.record(decision.call_id))
-        elif is_about_ledger(decision) and not self._unreplayable_ledgers.apply(decision, 0, is_input_missing=True):
-            self._calls.drop_ledger(key_in_table(decision.call_id))
+            self._unreplayable_calls.add_missing_input(decision.call_id, self._partition.get_record(decision.call_id))
+        elif is_ledger_decision(decision) and not self._unreplayable_ledgers.apply(decision, 0, is_input_missing=True):
+            self._calls.drop_ledger(to_table_key(decision.call_id))
 
     def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput) -> None:
         """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
         call_id = decision.call_id
-        if not decision.call_seq and is_about_ledger(decision):
-            call_id = key_in_table(call_id)
+        if not decision.call_seq and is_ledger_decision(decision):
+            call_id = to_table_key(call_id)
             if not self._unreplayable_ledgers.apply(decision, self._first_ledger_incarnation, is_input_missing=False):
                 return
         elif call_id in self._unreplayable_calls:

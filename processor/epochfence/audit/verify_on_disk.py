@@ -88,21 +88,21 @@ class ReplayedCalls(Mapping[str, CallRecord]):
                 "CREATE TABLE closed (key BLOB PRIMARY KEY, closed_at_ms INTEGER, value BLOB)",
                 "CREATE INDEX by_time ON closed (closed_at_ms)",
             )
-            partition.keep_closed_in(self)
+            partition.attach_closed_store(self)
 
     def _execute(self, statement: str, *values: object) -> Iterator[Any]:
         if self._db is None:
             return iter(())
         return self._db.execute(statement, values)
 
-    def recall(self, call_id: str) -> CallRecord | None:
+    def get_record(self, call_id: str) -> CallRecord | None:
         """Load a closed call from disk, or return None."""
         rows = list(self._execute("SELECT value FROM closed WHERE key = ?", call_id.encode()))
         if not rows:
             return None
         return self._decoder.record(rows[0][0])
 
-    def due(self, before_ms: int) -> list[tuple[int, str]]:
+    def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the stored calls that closed before `before_ms`, oldest first."""
         rows = self._execute("SELECT closed_at_ms, key FROM closed WHERE closed_at_ms < ? ORDER BY 1", before_ms)
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
@@ -114,7 +114,7 @@ class ReplayedCalls(Mapping[str, CallRecord]):
 
     def _store(self, changes: TableChanges) -> None:
         """Store the calls that a transaction closed, and delete those that it reopened or expired."""
-        for call_id in (*changes.forgotten, *changes.changed):
+        for call_id in (*changes.expired, *changes.changed):
             record = changes.changed.get(call_id)
             if record is None or record.closed_at_ms is None:
                 self._delete(call_id)
@@ -136,7 +136,7 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         self._delete(key)
 
     def __getitem__(self, call_id: str) -> CallRecord:
-        if (record := self._partition.record(call_id)) is None:
+        if (record := self._partition.get_record(call_id)) is None:
             raise KeyError(call_id)
         return record
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from epochfence.log.interface import RecordWithSnapshot
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.snapshot import Snapshot, SnapshotEntry, mark_of
+from epochfence.protocol.snapshot import Snapshot, SnapshotEntry, to_snapshot_mark
 from epochfence.protocol.vocabulary import Status, Verdict
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.errors import DecodeError
@@ -54,7 +54,7 @@ class SnapshotChecker:
 
     def _apply(self, decision: Decision, stream_time_ms: int) -> None:
         # The mark is the decision's seq, negated for a failed undo that escalates, or 0 if snapshots omit it.
-        mark = mark_of(decision)
+        mark = to_snapshot_mark(decision)
         if not mark:
             return
         incarnation = decision.incarnation or 0

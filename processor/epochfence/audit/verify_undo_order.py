@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.relations import Order, is_undo, order_of
+from epochfence.protocol.conventions.relations import Order, is_undo, parse_undo_order
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Verdict
@@ -45,7 +45,7 @@ class UndoCallCollector:
         call_id = decision.call_id
         timestamp_ms = decision.input.timestamp_ms
         if decision.verdict is Verdict.OPEN and type(event) is ToolCall:
-            order = order_of(event.labels)
+            order = parse_undo_order(event.labels)
             if order is not None:
                 self._open_by_id[call_id] = UndoCall(
                     call_id, self._partition, offset, decision.seq, order, timestamp_ms, timestamp_ms

@@ -21,7 +21,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, Input, ToolCall
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import (
@@ -477,7 +477,7 @@ class _PartitionComparison:
         """Return whether to replay this event. Calls that cannot be replayed are recorded as skipped."""
         call_id = decision.call_id
         change = self._change
-        if is_about_ledger(decision) or change.call_id not in (None, call_id):
+        if is_ledger_decision(decision) or change.call_id not in (None, call_id):
             return False
         if fold_input is None and not decision.call_seq:
             return False  # it concerns no call
@@ -518,7 +518,7 @@ class _PartitionComparison:
             event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
         fold_args = event, record.key, fold_input.call_id, fold_input.in_its_partition, input_ref
         decision = (
-            self._modified.decide(*fold_args) if logged is None else self._modified.decide_again(logged, *fold_args)
+            self._modified.decide(*fold_args) if logged is None else self._modified.replay_decision(logged, *fold_args)
         )
         _add_to_totals(self._result.computed, decision)
         return decision

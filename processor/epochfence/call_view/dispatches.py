@@ -4,7 +4,7 @@ A dispatch is the part of a decision that tells a client to run a tool (CALL) or
 one epoch of the call, until a later decision ends it. The compensator is the client that runs undos.
 """
 
-from epochfence.protocol.conventions.closings import prepares_keeping
+from epochfence.protocol.conventions.closings import opens_operator_epoch
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, EventType, Kind, Status, Verdict
@@ -14,7 +14,7 @@ _FINAL_VERDICTS = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 def get_runnable_dispatch(decision: Decision) -> Dispatch | None:
     """Return the dispatch to run, if any. An epoch opened only to close the call by hand has nothing to run."""
-    if decision.dispatch is None or prepares_keeping(decision):
+    if decision.dispatch is None or opens_operator_epoch(decision):
         return None
     return decision.dispatch
 

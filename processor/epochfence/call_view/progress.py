@@ -7,8 +7,8 @@ starts an epoch, and a call has a limited number of epochs.
 
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.finishing import finished_by, opens_finishing_call
-from epochfence.protocol.conventions.remarks import Why, remark_of
+from epochfence.protocol.conventions.finishing import opens_finishing_call, parse_finished_by
+from epochfence.protocol.conventions.remarks import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Status, Verdict
 
@@ -62,7 +62,7 @@ class CallProgress:
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
-        self.is_finishing |= finished_by(decision) is not None
+        self.is_finishing |= parse_finished_by(decision) is not None
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
         self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
         self.needs_epoch |= is_out_of_epochs(decision)
@@ -95,5 +95,8 @@ def is_cancellation(decision: Decision) -> bool:
     if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
         return False
     if decision.cause is Cause.OPERATOR:
-        return remark_of(decision.input.event_id).why not in (Why.LATE_ANSWER, Why.KEEPING)
+        return parse_event_reason(decision.input.event_id).code not in (
+            ReasonCode.LATE_RESULT,
+            ReasonCode.OPERATOR_EPOCH,
+        )
     return decision.cause is Cause.CANCELLED

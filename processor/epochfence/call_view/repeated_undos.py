@@ -12,12 +12,12 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.remarks import Why, remark_of
+from epochfence.protocol.conventions.remarks import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 
 _MAX_CALLS = 10_000
-_MANUAL_MARKER = Why.BY_HAND.encode()
+_MANUAL_MARKER = ReasonCode.UNDONE_BY_HAND.encode()
 _KEPT_MARKER = KEPT_EXECUTION_ID.encode()
 
 
@@ -67,4 +67,7 @@ class RepeatedUndoDetector:
 
 
 def _is_from_undo(decision: Decision) -> bool:
-    return decision.execution_id != KEPT_EXECUTION_ID and remark_of(decision.input.event_id).why != Why.BY_HAND
+    return (
+        decision.execution_id != KEPT_EXECUTION_ID
+        and parse_event_reason(decision.input.event_id).code != ReasonCode.UNDONE_BY_HAND
+    )

@@ -8,7 +8,7 @@ clean-up, succeeds.
 from enum import StrEnum
 
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.closings import keeps_effect, prepares_keeping, was_kept
+from epochfence.protocol.conventions.closings import keeps_effect, opens_operator_epoch, was_kept
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
@@ -64,7 +64,7 @@ def state_after(decision: Decision) -> State | None:
         return None
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return None
-    if decision.event is EventType.TIMEOUT and prepares_keeping(decision):
+    if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
         return None
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)

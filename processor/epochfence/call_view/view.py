@@ -19,11 +19,16 @@ from typing import ClassVar, Self
 
 from epochfence.call_view.states import State, state_after, state_after_rollback
 from epochfence.protocol.conventions import finishing, relations, remarks
-from epochfence.protocol.conventions.closings import Closer, closing_of, is_sent_by_operator, prepares_keeping
-from epochfence.protocol.conventions.failed_undos import UndoFailure, has_no_undo, is_of_a_fence, undo_failure_of
+from epochfence.protocol.conventions.closings import Closer, is_sent_by_operator, opens_operator_epoch, parse_resolution
+from epochfence.protocol.conventions.failed_undos import (
+    UndoFailure,
+    classify_undo_failure,
+    has_no_undo,
+    is_opened_by_fence,
+)
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status, Verdict
@@ -143,17 +148,17 @@ class CallView:
     @property
     def conversation(self) -> str | None:
         """The conversation of the call, or None."""
-        return relations.conversation_of(self.call_id, self.labels)
+        return relations.get_conversation(self.call_id, self.labels)
 
     @property
     def outer(self) -> str | None:
         """The id of the parent call, or None."""
-        return relations.outer_of(self.call_id, self.labels)
+        return relations.get_parent_id(self.call_id, self.labels)
 
     @property
     def undoes(self) -> str | None:
         """The id of the successful call that this call rolls back, or None."""
-        return relations.undone_by(self.call_id, self.labels)
+        return relations.get_undo_target(self.call_id, self.labels)
 
     @property
     def began_ms(self) -> int:
@@ -165,7 +170,7 @@ class CallView:
     @property
     def has_tool(self) -> bool:
         """False for an undo, a transaction and a rollback. They send no request of their own."""
-        return not relations.is_undo(self.call_id) and relations.block_of(self.call_id, self.tool) is None
+        return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
 
     @property
     def is_answered(self) -> bool:
@@ -278,10 +283,10 @@ class CallView:
 
     def take_tool_call(self, call: ToolCall) -> None:
         """Apply the metadata that only the ToolCall event carries. Call this before `take`."""
-        order = relations.order_of(call.labels)
+        order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)
-        self.has_undo = not (is_of_a_fence(call) and has_no_undo(call))
+        self.has_undo = not (is_opened_by_fence(call) and has_no_undo(call))
         self.is_finishing |= finishing.is_finishing(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
@@ -303,9 +308,9 @@ class CallView:
             self.take_tool_call(event)
 
     def _apply_timeout(self, decision: Decision) -> None:
-        if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR) or prepares_keeping(decision):
+        if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR) or opens_operator_epoch(decision):
             return
-        self.is_finishing = remarks.remark_of(decision.input.event_id).why == Why.LATE_ANSWER
+        self.is_finishing = remarks.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
         self.tool = dispatch.tool
@@ -333,7 +338,7 @@ class CallView:
 
     def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
-            self.given_up_why = self.given_up_why or Why.SIZE.value
+            self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
         if decision.orphaned_effect and decision.status is Status.COMMITTED and decision.dispatch is None:
             self._apply_reported_effect(decision)
         if not self._adds_information(decision):
@@ -349,9 +354,9 @@ class CallView:
             self.tool_error = _describe_error(decision)
         elif decision.outcome is Outcome.FAILURE:
             self.tool_error = _describe_refusal(payload)
-            self.did_not_start = no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
+            self.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
-            self.answer_source = finishing.finished_by(decision)
+            self.answer_source = finishing.parse_finished_by(decision)
             self.is_resent = finishing.is_resent(decision)
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
@@ -384,7 +389,7 @@ class CallView:
             return False
         if not is_sent_by_operator(decision):
             return self.state is State.UNDONE and self.closed_by is Closer.PERSON
-        confirms_undo = self.closed_by is Closer.UNDO and closing_of(decision).by is Closer.PERSON
+        confirms_undo = self.closed_by is Closer.UNDO and parse_resolution(decision).closed_by is Closer.PERSON
         return not confirms_undo
 
     def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
@@ -396,21 +401,21 @@ class CallView:
             self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
 
     def _apply_ok(self, decision: Decision) -> None:
-        resolution = closing_of(decision)
-        self.resolved_by = resolution.name or None
+        resolution = parse_resolution(decision)
+        self.resolved_by = resolution.operator_name or None
         self.note = resolution.note or None
-        may_override = resolution.by is Closer.PERSON or self.state is State.KEPT
+        may_override = resolution.closed_by is Closer.PERSON or self.state is State.KEPT
         if decision.verdict is not Verdict.REJECT or (may_override and decision.epoch == decision.live_epoch):
-            self.closed_by = resolution.by
-        self.is_finishing = self.is_finishing and resolution.by is Closer.FENCE
-        self.is_finished = resolution.by is Closer.FENCE
-        self.kept_answer_seq = finishing.kept_answer_seq(decision)
+            self.closed_by = resolution.closed_by
+        self.is_finishing = self.is_finishing and resolution.closed_by is Closer.FENCE
+        self.is_finished = resolution.closed_by is Closer.FENCE
+        self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
         is_after_report = self.reported_in_epoch is not None and decision.live_epoch > self.reported_in_epoch
         if decision.verdict is Verdict.SETTLE and is_after_report:
             self.reported_in_epoch = None
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
-        failure = undo_failure_of(remarks.remark_of(decision.input.event_id), payload)
+        failure = classify_undo_failure(remarks.parse_event_reason(decision.input.event_id), payload)
         self.is_finishing = False
         self.has_undo = failure is not UndoFailure.NO_UNDO
         if self.has_undo:
@@ -448,31 +453,31 @@ class CallView:
 def _describe_abort(decision: Decision) -> str:
     if decision.cause is not None:
         return _ABORT_REASON_BY_CAUSE.get(decision.cause, "unknown")
-    return remarks.plain_why(decision.input.event_id) or "unknown"
+    return remarks.parse_safe_reason_code(decision.input.event_id) or "unknown"
 
 
 def _describe_error(decision: Decision) -> str | None:
     """Format the error that the sender encoded in the event id."""
-    reason_code, detail = remarks.remark_of(decision.input.event_id)
-    if reason_code == Why.SIZE:
+    reason_code, detail = remarks.parse_event_reason(decision.input.event_id)
+    if reason_code == ReasonCode.RESULT_TOO_LARGE:
         return "its answer is too large for the log"
-    if reason_code == Why.NOT_UNDONE:
+    if reason_code == ReasonCode.NOT_UNDONE:
         return detail or None
-    kind = reason_code.removeprefix(remarks.ERROR)
-    if reason_code == Why.INNER_NO_UNDO:
-        kind = Why.REFUSED
-    return ": ".join(filter(None, (remarks.bounded(kind), detail))) or None
+    kind = reason_code.removeprefix(remarks.ERROR_PREFIX)
+    if reason_code == ReasonCode.NESTED_NO_UNDO:
+        kind = ReasonCode.REFUSED
+    return ": ".join(filter(None, (remarks.sanitize_detail(kind), detail))) or None
 
 
 def _describe_refusal(payload: bytes | None) -> str | None:
     """Explain from a failure's payload why it had no effect."""
     if not payload:
         return None
-    reason = no_effect_reason(payload)
+    reason = parse_no_effect_reason(payload)
     if reason.kind is NoEffectKind.NOT_STARTED:
         return NOT_STARTED
-    if reason.kind is NoEffectKind.ASKED:
+    if reason.kind is NoEffectKind.INPUT_REQUIRED:
         return "it asked a question first"
-    if reason.kind is NoEffectKind.SAME_AS:
-        return remarks.bounded(f"it got the answer of {reason.text}")
-    return remarks.bounded(reason.text)
+    if reason.kind is NoEffectKind.DUPLICATE:
+        return remarks.sanitize_detail(f"it got the answer of {reason.text}")
+    return remarks.sanitize_detail(reason.text)

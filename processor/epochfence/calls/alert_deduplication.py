@@ -101,7 +101,7 @@ class AlertDeduplicator:
     async def deliver(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
         """Send the alert unless another replica has. Return False while another replica holds the lease."""
         decision = cause.decision
-        call_alerts = fleet.alerts(CallRef(decision.call_id, decision.incarnation or 0))
+        call_alerts = fleet.alert_ledger(CallRef(decision.call_id, decision.incarnation or 0))
         ledger = self._call_log.ledger(
             replace(call_alerts, name=f"{call_alerts.name}/{fingerprint_callback(self._callback)}")
         )

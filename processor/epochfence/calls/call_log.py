@@ -34,14 +34,14 @@ from epochfence.clients.planner import Planner
 from epochfence.clients.planner_call import wait_for_decision
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query
 from epochfence.errors import ClusterError, LogError
-from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
+from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, CallRef, EntryType, Ledger, UndoLeaseEntry
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS as KEEP_WHILE_UNDONE_MS
-from epochfence.protocol.conventions.ledgers import as_label as as_label
+from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS, CallRef, EntryType, Ledger, UndoLeaseEntry
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS as UNDO_KEEP_MS
+from epochfence.protocol.conventions.ledgers import to_label as to_label
 from epochfence.protocol.conventions.relations import ROLLBACK as ROLLBACK
 from epochfence.protocol.conventions.relations import TRANSACTION as TRANSACTION
-from epochfence.protocol.conventions.relations import order_of, undo_id
+from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_of
@@ -138,8 +138,8 @@ class CallLog:
     @property
     def guaranteed_retention_ms(self) -> int:
         """The age below which nothing can have expired. 0 until the first ledger response."""
-        if self.retention_ms == UNTIL_ARCHIVED_MS:
-            return ARCHIVED_AFTER_MS
+        if self.retention_ms == RETAIN_UNTIL_ARCHIVED_MS:
+            return MIN_ARCHIVE_AGE_MS
         return self.retention_ms or 0
 
     def is_within_retention(self, at_ms: int | None) -> bool:
@@ -149,7 +149,7 @@ class CallLog:
     @property
     def expires_by_time(self) -> bool:
         """False if the log is known to retain calls until they are archived, or does not support ledgers."""
-        return self.retention_ms != UNTIL_ARCHIVED_MS and self.has_ledgers
+        return self.retention_ms != RETAIN_UNTIL_ARCHIVED_MS and self.has_ledgers
 
     @property
     def is_expiry_expected(self) -> bool:
@@ -163,7 +163,7 @@ class CallLog:
         """Extra retention, beyond `retention_ms`, for a ledger that an undo may need."""
         if not self.expires_by_time:
             return 0
-        return KEEP_WHILE_OPEN_MS
+        return OPEN_CALL_KEEP_MS
 
     def now_ms(self) -> int:
         """Estimate the log's clock from ledger responses. The estimate lags by the fastest response's latency."""
@@ -241,21 +241,21 @@ class CallLog:
 
     async def fetch_undo_refusal(self, state: OpenedState) -> str | None:
         """Return why the call's undo was refused, or None. Refusals from earlier epochs no longer apply."""
-        lease = await self.ledger(ledgers.undos(to_call_ref(state))).fetch_newest_entry()
+        lease = await self.ledger(ledgers.undo_leases(to_call_ref(state))).fetch_newest_entry()
         if lease is None or (lease.refused_epoch is not None and lease.refused_epoch < state.epoch):
             return None
-        return lease.refused
+        return lease.refusal_reason
 
     async def record_undo_refusal(self, call_ref: CallRef, epoch: int, reason: str) -> None:
         """Record that the undo was refused in this epoch, so retrying it is pointless."""
-        leases = self.ledger(ledgers.undos(call_ref))
+        leases = self.ledger(ledgers.undo_leases(call_ref))
         while (head := await leases.fetch_head()) is not None:
             newest = await leases.read_newest_record(head)
             lease = UndoLeaseEntry() if newest is None else newest.entry
             if lease.refused_epoch is not None and lease.refused_epoch >= epoch:
                 return
-            refused_lease = replace(lease, refused=reason, refused_epoch=epoch)
-            response = await leases.append(refused_lease, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
+            refused_lease = replace(lease, refusal_reason=reason, refused_epoch=epoch)
+            response = await leases.append(refused_lease, expect=head.count, keep_ms=UNDO_KEEP_MS)
             if response is None or response.accepted or response.closed:
                 return
 
@@ -268,7 +268,7 @@ class CallLog:
         """
         if not isinstance(state, Committed):
             return state, None
-        undo = await self.fetch_state(undo_id(state.call_id))
+        undo = await self.fetch_state(to_undo_id(state.call_id))
         if undo is not None and not isinstance(undo, Cancelled) and await self.is_undo_of(undo, state):
             return state, undo
         return (state if await self.fetch_state(state.call_id) == state else None), None
@@ -276,7 +276,7 @@ class CallLog:
     async def is_undo_of(self, undo: OpenedState, success: Committed) -> bool:
         """Return False if `undo` targets an older call with the same id. An undo call outlives its target."""
         try:
-            undo_order = order_of((await self.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
+            undo_order = parse_undo_order((await self.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
         except LogError:
             return True
         return undo_order is None or undo_order.incarnation == success.incarnation
@@ -393,14 +393,14 @@ class TypedLedger(Generic[EntryType]):
 
     async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> LedgerHead | None:
         """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
-        if self._ledger.serves_open_work:
+        if self._ledger.is_needed_for_undo:
             keep_ms += self._call_log.open_call_keep_ms
-        if self._ledger.rests_ms and self._call_log.is_expiry_expected:
-            keep_ms = max(keep_ms, self._ledger.rests_ms)
+        if self._ledger.min_keep_ms and self._call_log.is_expiry_expected:
+            keep_ms = max(keep_ms, self._ledger.min_keep_ms)
         head = await self._call_log.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
         # The response may reveal that the log expires entries after all. If so, extend the retention now.
-        if keep_ms < self._ledger.rests_ms and self._call_log.expires_by_time:
-            await self.fetch_head(keep_ms=self._ledger.rests_ms)
+        if keep_ms < self._ledger.min_keep_ms and self._call_log.expires_by_time:
+            await self.fetch_head(keep_ms=self._ledger.min_keep_ms)
         return head
 
     async def fetch_head(self, *, keep_ms: int = 0) -> LedgerHead | None:

@@ -31,10 +31,10 @@ from epochfence.calls.call_log import (
     LedgerRecord,
     OpenedState,
     TypedLedger,
-    as_label,
     has_no_effect,
     is_settled,
     to_call_ref,
+    to_label,
 )
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, RUN_ID, ExclusiveRun, read_valid_records
 from epochfence.calls.finishing.tries_ledger import read_attempt_outcome
@@ -58,15 +58,15 @@ from epochfence.clients.outcomes import (
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import (
-    CallAwaited,
+    CallReported,
     CallRequested,
-    CallTakenBack,
-    CallTold,
+    CallRolledBack,
+    CallUnreported,
     ConversationEntry,
 )
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.relations import CONVERSATION, KEY, OUTER
-from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL, PARENT_LABEL
+from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.events import ToolCall
 
 IsMissing = Callable[[dict[str, Any]], bool | None]
@@ -77,7 +77,7 @@ IS_AWAITED = "is_awaited"
 _MAX_CLOCK_SKEW_MS = 60_000
 _OPEN_TIMEOUT_MS = 60_000
 _REQUERY_INTERVAL_S = 30
-_IN_PROGRESS_OUTCOMES = (None, Ending.KEPT)
+_IN_PROGRESS_OUTCOMES = (None, AttemptOutcome.KEPT)
 """The stored attempt outcomes with which a timed-out finishing call still counts as in progress."""
 
 
@@ -205,7 +205,7 @@ class _UpdateCollector:
     ) -> Unseen:
         delivered_ids = _find_delivered_ids([record.entry for record in records], is_missing)
         requests = find_first_requests(records, agent)
-        awaited_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallAwaited)}
+        awaited_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
         missing = []
 
         def is_request_missing(request: CallRequested) -> bool | None:
@@ -264,20 +264,20 @@ class _UpdateCollector:
         delivered_ids: set[str],
     ) -> None:
         """Apply rules 2 to 5. `delivered_ids` are calls whose outcome is already in the history as a tool result."""
-        awaited_by_id: dict[str, LedgerRecord[CallAwaited]] = {}
+        awaited_by_id: dict[str, LedgerRecord[CallUnreported]] = {}
         escalation_reported_ids: set[str] = set()
-        rollback_by_id: dict[str, LedgerRecord[CallTakenBack | CallAwaited]] = {}
+        rollback_by_id: dict[str, LedgerRecord[CallRolledBack | CallUnreported]] = {}
         for record in records:
             number = record.number
             at_ms = record.at_ms
             entry = record.entry
-            if isinstance(entry, CallTakenBack):
+            if isinstance(entry, CallRolledBack):
                 rollback_by_id[entry.call_id] = LedgerRecord(number, at_ms, entry)
-            elif isinstance(entry, CallAwaited):
+            elif isinstance(entry, CallUnreported):
                 awaited_by_id[entry.call_id] = _choose_awaited_record(
                     awaited_by_id.get(entry.call_id), LedgerRecord(number, at_ms, entry)
                 )
-                if entry.expects_person or number in self._old_bookmark.awaiting_outcome:
+                if entry.expects_escalation or number in self._old_bookmark.awaiting_outcome:
                     escalation_reported_ids.add(entry.call_id)
         for call_id, awaited_record in awaited_by_id.items():
             if call_id in delivered_ids or self._is_handled_as_missing(awaited_record):
@@ -310,7 +310,7 @@ class _UpdateCollector:
         if not isinstance(state, Committed):
             return True
         labels = (await self._call_log.fetch_tool_call(state.call_id, state.incarnation)).labels
-        if KEY not in labels or labels.get(CONVERSATION) == as_label(self._conversation):
+        if KEY_LABEL not in labels or labels.get(CONVERSATION_LABEL) == to_label(self._conversation):
             return True
         holds = await record_reuse(self._call_log, state, self._conversation, None)
         return not holds.is_withheld
@@ -324,9 +324,11 @@ class _UpdateCollector:
         call_log = self._call_log
         call_id = request.entry.call_id
         self._undo_by_missing_id[call_id] = None
-        if self._exclusive_run is not None and request.entry.note.get(RUN_ID) not in (None, self._exclusive_run.id):
+        if self._exclusive_run is not None and request.entry.metadata.get(RUN_ID) not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
-        parent_state = await _find_unsettled_parent(call_log, request.entry.outer, self._parent_ids, self._deadline_s)
+        parent_state = await _find_unsettled_parent(
+            call_log, request.entry.parent_id, self._parent_ids, self._deadline_s
+        )
         if isinstance(parent_state, Permit):
             self._new_bookmark.unreported.append(request.number)
             return
@@ -361,7 +363,7 @@ class _UpdateCollector:
         while True:
             deadline_s = now_s() + _REQUERY_INTERVAL_S
             state = await _wait_while_open(call_log, entry.call_id, deadline_s)
-            parent_state = await _find_unsettled_parent(call_log, entry.outer, self._parent_ids, deadline_s)
+            parent_state = await _find_unsettled_parent(call_log, entry.parent_id, self._parent_ids, deadline_s)
             if not isinstance(state, Permit) and not isinstance(parent_state, Permit):
                 return
 
@@ -382,7 +384,7 @@ class _UpdateCollector:
         assert isinstance(state, Compensating), "the wait has ended"
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
 
-    def _is_handled_as_missing(self, awaited_record: LedgerRecord[CallAwaited]) -> bool:
+    def _is_handled_as_missing(self, awaited_record: LedgerRecord[CallUnreported]) -> bool:
         """Return whether rule 1 covers the call: it is being restored, or the history never had its interim result."""
         call_id = awaited_record.entry.call_id
         if awaited_record.number > self._old_bookmark.seen_count:
@@ -390,14 +392,14 @@ class _UpdateCollector:
         return any(missing.call.call_id == call_id for missing in self._updates.lost)
 
     async def _collect_awaited(
-        self, awaited_record: LedgerRecord[CallAwaited], state: CallState | None, *, is_escalation_reported: bool
+        self, awaited_record: LedgerRecord[CallUnreported], state: CallState | None, *, is_escalation_reported: bool
     ) -> None:
         """Rule 2: report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
         state, undo = await self._call_log.fetch_with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
             # A rollback has its own entry (rule 3).
             return
-        if isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.SAME_AS:
+        if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
         has_ended = not isinstance(state, Permit) and is_final(state)
@@ -423,7 +425,7 @@ class _UpdateCollector:
                 return True
         return False
 
-    async def _collect_rolled_back(self, record: LedgerRecord[CallTakenBack | CallAwaited]) -> None:
+    async def _collect_rolled_back(self, record: LedgerRecord[CallRolledBack | CallUnreported]) -> None:
         """Rule 3: report a rollback, and bookmark it if its undo is still incomplete."""
         call_id = record.entry.call_id
         if call_id in self._undo_by_missing_id:
@@ -441,8 +443,8 @@ class _UpdateCollector:
 
 
 def _choose_awaited_record(
-    first: LedgerRecord[CallAwaited] | None, later: LedgerRecord[CallAwaited]
-) -> LedgerRecord[CallAwaited]:
+    first: LedgerRecord[CallUnreported] | None, later: LedgerRecord[CallUnreported]
+) -> LedgerRecord[CallUnreported]:
     """Pick the one record to bookmark for a call, preferring one whose caller needs the final outcome."""
     if first is None or (first.entry.expects_undo and not later.entry.expects_undo):
         return later
@@ -456,15 +458,19 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
     """
     min_depth_by_id: dict[str, float] = {}
     for awaited in entries:
-        if isinstance(awaited, CallAwaited):
+        if isinstance(awaited, CallUnreported):
             min_depth_by_id[awaited.call_id] = min(
-                _get_nesting_depth(awaited.note), min_depth_by_id.get(awaited.call_id, math.inf)
+                _get_nesting_depth(awaited.metadata), min_depth_by_id.get(awaited.call_id, math.inf)
             )
     delivered_ids = set()
     for reported in entries:
-        if not isinstance(reported, CallTold) or reported.note is None or is_missing(_to_request_fields(reported)):
+        if (
+            not isinstance(reported, CallReported)
+            or reported.metadata is None
+            or is_missing(_to_request_fields(reported))
+        ):
             continue
-        if _get_nesting_depth(reported.note) <= min_depth_by_id.get(reported.call_id, math.inf):
+        if _get_nesting_depth(reported.metadata) <= min_depth_by_id.get(reported.call_id, math.inf):
             delivered_ids.add(reported.call_id)
     return delivered_ids
 
@@ -474,8 +480,8 @@ def _get_nesting_depth(metadata: ledgers.Fields) -> float:
     return float(metadata.get("inside", 0)) if metadata else math.inf
 
 
-def _to_request_fields(reported: CallTold) -> dict[str, Any]:
-    return {**(reported.note or {}), "call": reported.call_id}
+def _to_request_fields(reported: CallReported) -> dict[str, Any]:
+    return {**(reported.metadata or {}), "call": reported.call_id}
 
 
 async def record_reported(call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[Seen]) -> None:
@@ -483,18 +489,18 @@ async def record_reported(call_log: CallLog, agent: str, conversation: str, repo
     ledger = call_log.ledger(ledgers.conversation(conversation))
     for logged_call in reported_calls:
         if isinstance(logged_call.state, Committed | Kept) and is_finishing(logged_call.call.labels):
-            await ledger.append(CallTold(logged_call.call.call_id, agent, None))
+            await ledger.append(CallReported(logged_call.call.call_id, agent, None))
         elif not isinstance(logged_call.state, Permit) and not is_final(logged_call.state):
             request = ledgers.conversation(conversation).parse(logged_call.entry)
             assert isinstance(request, CallRequested), "only a lost call is told before its end"
-            awaited = CallAwaited(request.call_id, request.tool, agent, request.outer, request.note)
+            awaited = CallUnreported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
             effect = (
                 classify_effect(logged_call.state, logged_call.facts)
                 if isinstance(logged_call.state, AbortedState)
                 else None
             )
             is_escalated = effect is ReportedEffect.ESCALATED
-            await ledger.append(replace(awaited, expects_person=is_escalated, expects_undo=effect in NOT_DONE))
+            await ledger.append(replace(awaited, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
 
 
 async def fetch_calls(
@@ -526,7 +532,7 @@ async def attach_parent_undo(call_log: CallLog, logged_call: Seen) -> Seen:
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
     parent_state = await _find_unsettled_parent(
-        call_log, logged_call.call.labels.get(OUTER), parent_ids=(), deadline_s=0
+        call_log, logged_call.call.labels.get(PARENT_LABEL), parent_ids=(), deadline_s=0
     )
     if isinstance(parent_state, Permit):
         return logged_call
@@ -552,7 +558,7 @@ async def _find_unsettled_parent(
             break
         if not is_settled(undo or state):
             return undo or state
-        call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(OUTER)
+        call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)
     return None
 
 
@@ -576,12 +582,12 @@ async def has_later_effect(
     if not identity.step or conversation is None:
         return False
     failed_call = await call_log.fetch_tool_call(failed.call_id, failed.incarnation)
-    if failed_call.labels.get(CONVERSATION, as_label(conversation)) != as_label(conversation):
+    if failed_call.labels.get(CONVERSATION_LABEL, to_label(conversation)) != to_label(conversation):
         # The step only repeated another conversation's keyed call.
         return False
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = None
-    if CONVERSATION in failed_call.labels:
+    if CONVERSATION_LABEL in failed_call.labels:
         head = await ledger.fetch_head()
     # Without a ledger, fall back to checking whether the step's next call exists.
     if head is None:
@@ -591,7 +597,7 @@ async def has_later_effect(
         if isinstance(state, Cancelled | None) or not await call_log.may_have_effect(call_id):
             continue
         call = await call_log.fetch_tool_call(call_id, state.incarnation)
-        if call.occurred_at_ms >= failed_call.occurred_at_ms and call.labels.get(CONVERSATION) == as_label(
+        if call.occurred_at_ms >= failed_call.occurred_at_ms and call.labels.get(CONVERSATION_LABEL) == to_label(
             conversation
         ):
             return True

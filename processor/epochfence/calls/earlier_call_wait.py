@@ -20,8 +20,8 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Log
-from epochfence.protocol.conventions.ledgers import as_label
-from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.conventions.ledgers import to_label
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.system.bulkhead import Slot
 
 log = Log()
@@ -153,7 +153,7 @@ class EarlierCallWait:
             return True
         tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation
-        return conversation is not None and tool_call.labels.get(CONVERSATION) == as_label(conversation)
+        return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)
 
     async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
         """Wait for a call to settle. If its tool runs locally, wait for that first: its result triggers a new undo."""

@@ -24,7 +24,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackBegun, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 
 RUN_ID: Final = "run"
 """The field of a request entry that holds the id of its exclusive run."""
@@ -46,9 +46,9 @@ def find_new_owner(entry: ConversationEntry, agent: str) -> str | None:
     """Return the id of the run or rollback that takes over the conversation with this entry, if any."""
     if entry.agent != agent:
         return None
-    if isinstance(entry, RollbackBegun) and entry.supersedes:
+    if isinstance(entry, RollbackStarted) and entry.supersedes:
         return entry.call_id
-    return entry.run if isinstance(entry, TurnMark) else None
+    return entry.run_id if isinstance(entry, TurnMark) else None
 
 
 def drop_superseded_requests(
@@ -62,7 +62,7 @@ def drop_superseded_requests(
 
 
 def _get_requesting_run_id(entry: ConversationEntry, agent: str) -> str | None:
-    return entry.note.get(RUN_ID) if isinstance(entry, CallRequested) and entry.agent == agent else None
+    return entry.metadata.get(RUN_ID) if isinstance(entry, CallRequested) and entry.agent == agent else None
 
 
 async def read_valid_records(
@@ -121,7 +121,7 @@ class ExclusiveRun:
             if self._checked_head is not None:
                 return None
             ledger = calls.ledger(ledgers.conversation(conversation))
-            head = await ledger.append(replace(mark, run=self.id)) or await ledger.require_head("exclusive=True")
+            head = await ledger.append(replace(mark, run_id=self.id)) or await ledger.require_head("exclusive=True")
             self._agent = mark.agent
             self._checked_head = head
             self._call_log = calls

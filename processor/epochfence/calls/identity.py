@@ -23,7 +23,7 @@ from epochfence.clients.round_trip import CallConflictError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import NewestRun
-from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
 log = Log()
@@ -201,7 +201,7 @@ async def find_run_with_effect(call_log: CallLog, run_id: Callable[[int], str], 
 
 async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
     """Return a key's newest run number. No earlier run has an effect."""
-    newest = await call_log.ledger(ledgers.key(first_id)).fetch_newest_entry()
+    newest = await call_log.ledger(ledgers.key_runs(first_id)).fetch_newest_entry()
     if newest is None:
         return 0
     return newest.number
@@ -209,7 +209,7 @@ async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
 
 async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
     """Raise a key's stored run number to at least `number`, and return the resulting value."""
-    ledger = call_log.ledger(ledgers.key(first_id))
+    ledger = call_log.ledger(ledgers.key_runs(first_id))
     while (head := await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)) is not None:
         newest = await ledger.read_newest_record(head)
         if newest is not None and newest.entry.number >= number:
@@ -311,7 +311,7 @@ class StepIdentity(Identity):
         first_slot = max(slots.used, default=-1) + 1
         for slot in range(first_slot, first_slot + slots.keyed_call_count + 1):
             if (call := await self._load_slot(call_log, slot)) is not None:
-                slots.has_no_gaps = CONVERSATION in call.labels
+                slots.has_no_gaps = CONVERSATION_LABEL in call.labels
                 return
         slots.has_no_gaps = True
 

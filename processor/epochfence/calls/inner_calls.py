@@ -15,7 +15,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 log = Log()
 
@@ -40,7 +40,7 @@ async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect
 
     A run that stopped to ask for input, or never started, leaves them for the next run to inherit.
     """
-    if no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
+    if parse_no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
     parent = RollbackParent(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
     # An earlier run, or an earlier attempt in another process, may also have made nested calls.

@@ -3,14 +3,20 @@
 from collections.abc import Mapping
 
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, OWN_LABELS
+from epochfence.protocol.conventions.relations import (
+    CLAIMS_LABEL,
+    KEY_LABEL,
+    KEY_RUN_LABEL,
+    LINEAGE_LABEL,
+    RESERVED_LABELS,
+)
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 
 __all__ = [
-    "CLAIMS",
-    "KEY",
-    "KEY_RUN",
-    "LINEAGE",
+    "CLAIMS_LABEL",
+    "KEY_LABEL",
+    "KEY_RUN_LABEL",
+    "LINEAGE_LABEL",
     "MAX_USER_LABELS",
     "belongs_to_agent",
     "get_user_labels",
@@ -21,7 +27,7 @@ MAX_USER_LABELS = 8
 
 
 def get_user_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in labels.items() if name not in OWN_LABELS}
+    return {name: value for name, value in labels.items() if name not in RESERVED_LABELS}
 
 
 def validate_labels(labels: Mapping[str, str], tool: str) -> None:
@@ -29,7 +35,7 @@ def validate_labels(labels: Mapping[str, str], tool: str) -> None:
     if len(labels) > MAX_USER_LABELS:
         raise UsageError(f"{tool}: a call has {len(labels)} labels, and at most {MAX_USER_LABELS} are allowed")
     for name, value in labels.items():
-        if name in OWN_LABELS:
+        if name in RESERVED_LABELS:
             raise UsageError(f"{tool}: epochfence sets the label {name!r} itself. Choose another name")
         if len(name.encode()) > MAX_LABEL_NAME_BYTES or len(value.encode()) > MAX_LABEL_BYTES:
             limits = f"{MAX_LABEL_NAME_BYTES} bytes, and its value {MAX_LABEL_BYTES}"

@@ -63,9 +63,9 @@ from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.ledgers import CallAwaited, CallTold
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.relations import TRANSACTION, undo_id
+from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import TRANSACTION, to_undo_id
 from epochfence.protocol.events import ToolCall
 
 _MAX_RUNS = 1_000
@@ -511,7 +511,7 @@ class Call:
             return
         if self.request.tool.undo is None:
             raise TakenBackInPartError(success.call_id, has_undo=False)
-        undo = await self._wait_for_state(undo_id(success.call_id), _is_opened)
+        undo = await self._wait_for_state(to_undo_id(success.call_id), _is_opened)
         if not _is_opened(undo):
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
@@ -560,7 +560,7 @@ class Call:
 
     async def _select_next_run(self, action: RunAction, completed: CompletedRun) -> None:
         outcome = completed.outcome
-        reason = no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
+        reason = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         if action is RunAction.FOLLOW_DUPLICATE and reason is not None:
             # `reason.text` is the call_id of the earlier call that this run duplicates.
             self._identity = Identity(reason.text, is_same=lambda _: True)
@@ -573,7 +573,7 @@ class Call:
             self._run_number = await advance_newest_run(self._call_log, self._identity.first_id, self._run_number)
 
         # A run that stopped to ask for input passes its nested calls on, until a later run really executes the tool.
-        if reason is not None and reason.kind is NoEffectKind.ASKED and isinstance(outcome, Failed):
+        if reason is not None and reason.kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
             self._lineage = self._lineage or Lineage(outcome.call_id, outcome.incarnation)
         elif action is not RunAction.REOPEN_RUN and (reason is None or reason.kind is not NoEffectKind.NOT_STARTED):
             self._lineage = None
@@ -612,24 +612,24 @@ class Call:
         if not repetition_rules.is_final(outcome):
             await self._append_to_conversation(self._build_awaited_entry(outcome.call_id, outcome))
         elif may_appear_unreported and not self.is_cancelled and (is_aborted or self.request.tool.finishes):
-            await self._append_to_conversation(CallTold(outcome.call_id, self._services.agent, self.request.note))
+            await self._append_to_conversation(CallReported(outcome.call_id, self._services.agent, self.request.note))
 
-    def _build_awaited_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallAwaited:
+    def _build_awaited_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
         """Build the entry for a caller that got the interim `outcome`, or None if it was cancelled."""
         request = self.request
         parent_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
-        return CallAwaited(
+        return CallUnreported(
             call_id,
             request.tool.name,
             self._services.agent,
             parent_id,
             request.note,
-            expects_person=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
+            expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             expects_undo=effect in NOT_DONE and not self.is_cancelled,
         )
 
-    async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:
+    async def _append_to_conversation(self, entry: CallUnreported | CallReported) -> None:
         if self.request.conversation is not None:
             conversation = self._call_log.ledger(ledgers.conversation(self.request.conversation))
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)

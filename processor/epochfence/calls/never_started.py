@@ -14,7 +14,7 @@ from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import claim_unused_start_right
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
-from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.conventions.tries import AttemptOutcome
 
 
 async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> None:
@@ -40,4 +40,4 @@ async def _block_further_attempts(call_log: CallLog, call: UnfinishedCall, permi
     timeout_ms, _ = call.timeouts_ms
     ledger = AttemptLedger(call_log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, timeout_ms))
     attempts = await ledger.update(partial(rules.mark_refused, attempt_number=1))
-    return attempts.begun == 1 and attempts.ending is Ending.ABSENT
+    return attempts.started_count == 1 and attempts.outcome is AttemptOutcome.NO_EFFECT

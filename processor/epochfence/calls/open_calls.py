@@ -21,7 +21,7 @@ from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
 from epochfence.clients.token import FenceToken
 from epochfence.compat.calls.undo_barrier import LegacyReplicaActivity
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.finishing import finished_by
+from epochfence.protocol.conventions.finishing import parse_finished_by
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
@@ -246,7 +246,7 @@ class OpenCalls:
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
-        finishes = finished_by(decision) is not None
+        finishes = parse_finished_by(decision) is not None
         if tool.undo is None and not finishes:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)

@@ -9,8 +9,16 @@ from epochfence.calls.run_state import Lineage
 from epochfence.clients import tracing
 from epochfence.clients.call_state import new_opening_id
 from epochfence.protocol.conventions.finishing import FinishLabel
-from epochfence.protocol.conventions.ledgers import as_label
-from epochfence.protocol.conventions.relations import CLAIMS, CONVERSATION, FINISH, KEY, KEY_RUN, LINEAGE, OUTER
+from epochfence.protocol.conventions.ledgers import to_label
+from epochfence.protocol.conventions.relations import (
+    CLAIMS_LABEL,
+    CONVERSATION_LABEL,
+    FINISH_LABEL,
+    KEY_LABEL,
+    KEY_RUN_LABEL,
+    LINEAGE_LABEL,
+    PARENT_LABEL,
+)
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -67,16 +75,16 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     """Combine the user's labels with those that link the call to its conversation, parent and key."""
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
-        labels[CONVERSATION] = as_label(request.conversation)
+        labels[CONVERSATION_LABEL] = to_label(request.conversation)
     if request.outer is not None:
-        labels[OUTER] = request.outer.lineage.call_id
+        labels[PARENT_LABEL] = request.outer.lineage.call_id
     if request.resources:
-        labels[CLAIMS] = str(len(request.resources))
+        labels[CLAIMS_LABEL] = str(len(request.resources))
     if lineage is not None:
-        labels[LINEAGE] = as_label(str(lineage))
+        labels[LINEAGE_LABEL] = to_label(str(lineage))
     if identity.is_key:
-        labels[KEY] = identity.first_id
-        labels[KEY_RUN] = str(run_number)
+        labels[KEY_LABEL] = identity.first_id
+        labels[KEY_RUN_LABEL] = str(run_number)
     if request.tool.finishes:
-        labels[FINISH] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
+        labels[FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
     return labels

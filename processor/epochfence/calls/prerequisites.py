@@ -35,13 +35,13 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
     CallRequested,
-    CallWaits,
+    CallWaiting,
     EqualCall,
-    InnerCallEntry,
-    RollbackBegun,
+    NestedCallEntry,
+    RollbackStarted,
     StartEntry,
 )
-from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS_FIELD
 
 
 class Prerequisites:
@@ -87,7 +87,7 @@ class Prerequisites:
         if self._request.conversation is None or self._wait_entry_number is not None:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
-        wait_entry = CallWaits(self._tool.name, self._services.agent)
+        wait_entry = CallWaiting(self._tool.name, self._services.agent)
         head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
         self._wait_entry_number = None if head is None else head.count
         await self._check_exclusive_run(head)
@@ -95,7 +95,7 @@ class Prerequisites:
     async def check_for_duplicate(self, call_id: str) -> None:
         """Set `duplicate_id` before the call opens, so that a redirected request need not wait for resources."""
         request_entry = self._build_request_entry(call_id)
-        if self._request.conversation is not None and request_entry.target is not None:
+        if self._request.conversation is not None and request_entry.request_digest is not None:
             head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
             await self._find_duplicate(request_entry, head)
 
@@ -129,7 +129,7 @@ class Prerequisites:
     async def prepare_retry(self, run: Run) -> bool:
         """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
         # A rollback closes this ledger first, but cancels the call only after undoing all later calls.
-        is_in_rollback = await self._call_log.ledger(ledgers.inner(str(run.lineage))).is_closed()
+        is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(run.lineage))).is_closed()
         if is_in_rollback or not await self._ensure_entries(run.call_id):
             return False
         # The process that opened the call may have died before recording this.
@@ -183,10 +183,10 @@ class Prerequisites:
 
     async def _register_with_parent(self, call_id: str, parent: Run) -> None:
         """Append the call to its parent's ledger. Raise OuterCallEndedError if that ledger is closed."""
-        nested_ledger = self._call_log.ledger(ledgers.inner(str(parent.lineage)))
+        nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in parent.chain)
         response = await nested_ledger.append(
-            InnerCallEntry(call_id, self._tool.name, parent.lineage.call_id), keep_ms=keep_ms
+            NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id), keep_ms=keep_ms
         )
         if response is not None and not response.accepted:
             raise OuterCallEndedError
@@ -204,9 +204,9 @@ class Prerequisites:
         await self._check_exclusive_run(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):
-                if isinstance(record.entry, RollbackBegun) and record.entry.agent == self._services.agent:
+                if isinstance(record.entry, RollbackStarted) and record.entry.agent == self._services.agent:
                     raise OuterCallEndedError("its conversation was rolled back while it waited")
-        if request_entry.target is not None and self.duplicate_id is None:
+        if request_entry.request_digest is not None and self.duplicate_id is None:
             await self._find_duplicate(request_entry, head)
 
     async def _check_exclusive_run(self, head: LedgerHead | None) -> None:
@@ -223,11 +223,11 @@ class Prerequisites:
             call_id,
             self._tool.name,
             self._services.agent,
-            outer=None if request.outer is None else request.outer.lineage.call_id,
+            parent_id=None if request.outer is None else request.outer.lineage.call_id,
             step=identity.step or None,
             first_run=identity.first_id if self._run_number else None,
-            note=request.note,
-            target=digest,
+            metadata=request.note,
+            request_digest=digest,
         )
 
     async def _find_duplicate(self, request_entry: CallRequested, head: LedgerHead | None) -> None:
@@ -289,7 +289,7 @@ class Prerequisites:
             return None
         before = None if self._request.before is None else await self._request.before()
         start_entry = StartEntry(claims, before)
-        start_ledger = self._call_log.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
+        start_ledger = self._call_log.ledger(ledgers.tool_start(CallRef(run.call_id, run.incarnation)))
         response = await start_ledger.append(start_entry, keep_ms=max(ancestor.tool.quiet_ms for ancestor in run.chain))
         return start_entry if response is not None and response.accepted else None
 
@@ -311,9 +311,9 @@ class Prerequisites:
             return
         target = compute_target(self._tool, arguments)
         if target is not None:
-            target_ledger = self._call_log.ledger(ledgers.equal(*target))
+            target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))
             await target_ledger.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
 
 
 def _build_redirect(duplicate_id: str) -> NoEffect:
-    return NoEffect(json.dumps({SAME_AS: duplicate_id}))
+    return NoEffect(json.dumps({SAME_AS_FIELD: duplicate_id}))

@@ -46,8 +46,8 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.remarks import Why
-from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.tries import Attempts
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict
@@ -285,7 +285,7 @@ class CallRecovery(RecoveryPolicy):
             self._open_calls.drop(call)
             return
         token = call.token
-        await self._send_timeout(call, Cause.OPERATOR, Why.LATE_ANSWER.value if call.is_finishing else "")
+        await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.is_finishing else "")
         if call.token == token:
             call.needs_epoch = False
 
@@ -318,7 +318,9 @@ class CallRecovery(RecoveryPolicy):
 
     async def _fetch_retry_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the deadline of the attempt that replaced the first one, or 0."""
-        ledger = AttemptLedger(self._call_log, CallRef(call.call_id, call.token.incarnation), Tries(), finishes=False)
+        ledger = AttemptLedger(
+            self._call_log, CallRef(call.call_id, call.token.incarnation), Attempts(), finishes=False
+        )
         return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
 
     async def _fetch_finishing_deadline_ms(self, call: UnfinishedCall) -> int:
@@ -330,7 +332,7 @@ class CallRecovery(RecoveryPolicy):
         # An empty ledger means that the process died during the first attempt.
         if not entry_count:
             await set_undo_barrier(self._call_log, ref)
-        if attempts.ending is not None:
+        if attempts.outcome is not None:
             return 0
         return min(
             max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms)), opened_ms + max_timeout_ms

@@ -27,7 +27,7 @@ from epochfence.clients.outcomes import (
     Permit,
     UnderWay,
 )
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 TAKEN_BACK = "taken back"
 """The reason in the outcome of a call whose success was undone."""
@@ -81,8 +81,8 @@ def choose_action(completed: CompletedRun) -> RunAction:
     if isinstance(completed.outcome, Committed) and completed.undo is None:
         return RunAction.RETURN_OUTCOME
     if isinstance(completed.outcome, Failed):
-        kind = no_effect_reason(completed.outcome.payload).kind
-        if kind is NoEffectKind.SAME_AS:
+        kind = parse_no_effect_reason(completed.outcome.payload).kind
+        if kind is NoEffectKind.DUPLICATE:
             return RunAction.FOLLOW_DUPLICATE
         if kind is not NoEffectKind.REFUSED:
             return RunAction.NEXT_RUN

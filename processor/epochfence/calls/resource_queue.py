@@ -21,7 +21,7 @@ from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import fleet
 from epochfence.protocol.conventions.fleet import QueueEntry, QueueJoined, QueueLeft
-from epochfence.protocol.ledgers import PREFIX, ledger_answer
+from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 
 _STALL_TIMEOUT_PER_TICKET_S = 1.0
 """Multiplied by the number of tickets ahead, so that waiters behind a dead process do not all jump at once."""
@@ -55,21 +55,21 @@ class TicketsAhead:
 
 
 def watch_queue(call_log: CallLog, resource: str) -> Watch:
-    return call_log.connection.watch(PREFIX + to_stored_name(fleet.queue(resource).name))
+    return call_log.connection.watch(LEDGER_PREFIX + to_stored_name(fleet.queue_ledger(resource).name))
 
 
 def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
     """Return (position, entry) for the append in this decision. The entry is None if nothing was appended."""
-    response = ledger_answer(committed.decision)
+    response = parse_ledger_response(committed.decision)
     if response is None:
         return 0, None
-    return response.ledger.entries, fleet.queue("").parse(parse_json_object(response.body))
+    return response.state.entry_count, fleet.queue_ledger("").parse(parse_json_object(response.body))
 
 
 def is_foreign_ticket(committed: CommittedDecision, waiter_id: str) -> bool:
     """Return whether the decision issues a ticket to a process other than `waiter_id`."""
     _, entry = _parse_queue_entry(committed)
-    return isinstance(entry, QueueJoined) and entry.waiter != waiter_id
+    return isinstance(entry, QueueJoined) and entry.process_id != waiter_id
 
 
 class Ticket:
@@ -80,7 +80,7 @@ class Ticket:
         self._resource = resource
         self._waiter_id = waiter_id
         self._is_running = is_running
-        self._ledger = call_log.ledger(fleet.queue(resource))
+        self._ledger = call_log.ledger(fleet.queue_ledger(resource))
         self._number: int | None = None
         self._had_turn = False
         self.has_waited = False

@@ -37,7 +37,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE, OUTER, undo_id
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL, PARENT_LABEL, to_undo_id
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -146,7 +146,7 @@ class Resources:
 
         Without a deadline, return None instead of waiting.
         """
-        claims = self._call_log.ledger(ledgers.resource(name))
+        claims = self._call_log.ledger(ledgers.resource_claims(name))
         while True:
             head = await claims.require_head("resource=")
             newest = await claims.read_newest_record(head)
@@ -154,9 +154,9 @@ class Resources:
                 return FreeResource(name, head.count, None)
             claim = newest.entry
             has_waited = False
-            last_writer = claim.position.below
+            last_writer = claim.position.previous
             # The resource is held by the newest claimant and by those of its parents that claimed it too.
-            for holder in (claim.call, *claim.position.under):
+            for holder in (claim.call, *claim.position.ancestors):
                 state = None
                 if holder.call_id not in exempt_ids and holder not in self._succeeded:
                     state = await self._call_log.fetch_state(holder.call_id)
@@ -181,8 +181,8 @@ class Resources:
     async def _is_undo_running(self, claim: Claim) -> bool:
         if claim.undoes is None:
             return False
-        lease = await self._call_log.ledger(ledgers.undos(claim.call)).fetch_newest_entry()
-        return lease is not None and self._call_log.now_ms() < lease.runs_until_ms
+        lease = await self._call_log.ledger(ledgers.undo_leases(claim.call)).fetch_newest_entry()
+        return lease is not None and self._call_log.now_ms() < lease.lease_until_ms
 
     async def _wait_for_undo_lease(self, claim: Claim, deadline_s: float) -> None:
         delays = retry_delays_s()
@@ -236,7 +236,7 @@ class Resources:
 
     async def _append_claim(self, resource: FreeResource, claim: Claim, keep_ms: int) -> bool:
         """Append the claim, or return False if the resource was claimed since it was seen free."""
-        claims = self._call_log.ledger(ledgers.resource(resource.name))
+        claims = self._call_log.ledger(ledgers.resource_claims(resource.name))
         response = await claims.append(claim, expect=resource.entry_count, keep_ms=keep_ms)
         return response is not None and response.accepted
 
@@ -260,14 +260,14 @@ class Resources:
         self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
     ) -> FreeResource:
         """Wait until the resource is free for an undo. Raise PersonNeeded if a later call may have changed it."""
-        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.under)}
+        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
         awaited: list[CallRef] = []
         while True:
             resource = await self.wait_until_free(name, exempt_ids, math.inf)
             assert resource is not None
             if not resource.entry_count:
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
-            later_effect = await self._find_later_effect(name, resource.last_writer, call, position.below, ())
+            later_effect = await self._find_later_effect(name, resource.last_writer, call, position.previous, ())
             if later_effect is None:
                 break
             if later_effect.call is None or later_effect.call in awaited:
@@ -280,7 +280,7 @@ class Resources:
 
     async def _wait_for_undo(self, call: CallRef) -> None:
         """If the call is being rolled back, wait until its undo completes or is escalated."""
-        async with aclosing(self._call_log.watch_states(undo_id(call.call_id))) as states:
+        async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
             async for state in states:
                 if not isinstance(state, Permit | Compensating):
                     return
@@ -291,7 +291,7 @@ class Resources:
         `exempt_ids` are the parents that requested this rollback or are part of it.
         """
         positions = await self.fetch_claim_positions(call)
-        for parent in sorted({parent for position in positions.values() for parent in position.under}):
+        for parent in sorted({parent for position in positions.values() for parent in position.ancestors}):
             if parent.call_id in exempt_ids:
                 continue
             async with aclosing(self._call_log.watch_states(parent.call_id)) as states:
@@ -307,22 +307,22 @@ class Resources:
             while call not in visited:
                 visited.add(call)
                 labels = (await self._call_log.fetch_tool_call(*call)).labels
-                if CLAIMS in labels:
+                if CLAIMS_LABEL in labels:
                     names.update(await self.fetch_claim_positions(call))
-                parent = await self._call_log.fetch_state(labels[OUTER]) if OUTER in labels else None
+                parent = await self._call_log.fetch_state(labels[PARENT_LABEL]) if PARENT_LABEL in labels else None
                 if parent is None or isinstance(parent, Cancelled):
                     break
                 call = to_call_ref(parent)
         return names
 
     async def _has_undo_started(self, call: CallRef) -> bool:
-        lineage = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE, str(call))
+        lineage = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE_LABEL, str(call))
         # An undo starts by closing the call's ledger of nested calls.
-        return await self._call_log.ledger(ledgers.inner(lineage)).is_closed()
+        return await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
 
     async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
         """Return whether a parent on the resource succeeded or was kept, and is not being rolled back."""
-        for parent in position.under:
+        for parent in position.ancestors:
             state = await self._call_log.fetch_state(parent.call_id)
             if isinstance(state, Kept):
                 return True
@@ -337,14 +337,14 @@ class Resources:
     async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
         """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
         for name, position in (await self.fetch_claim_positions(call)).items():
-            claim = await self._call_log.ledger(ledgers.resource(name)).fetch_newest_entry()
+            claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
             last_writer = None
             if claim is not None:
                 last_writer = claim.undoes or claim.call
-            is_nested_claim = claim is not None and call in claim.position.under
+            is_nested_claim = claim is not None and call in claim.position.ancestors
             if (
                 not is_nested_claim
-                and await self._find_later_effect(name, last_writer, call, position.below, rollback_ids) is not None
+                and await self._find_later_effect(name, last_writer, call, position.previous, rollback_ids) is not None
             ):
                 return True
             if await self._has_parent_effect(position, rollback_ids):
@@ -373,12 +373,12 @@ class Resources:
             position = (await self.fetch_claim_positions(last_writer)).get(name)
             if position is None:
                 return _LaterEffect(None)
-            last_writer = position.below
+            last_writer = position.previous
         return None
 
     async def fetch_claim_positions(self, call: CallRef) -> Mapping[str, ClaimPosition]:
         """Return the call's claim positions by resource name. Empty if its tool has not started."""
-        start = await self._call_log.ledger(ledgers.start(call)).fetch_newest_entry()
+        start = await self._call_log.ledger(ledgers.tool_start(call)).fetch_newest_entry()
         if start is None:
             return {}
         return start.claims

@@ -34,8 +34,8 @@ from epochfence.clients.outcomes import Committed, Failed, Permit
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.relations import CLAIMS
-from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL
+from epochfence.protocol.conventions.tries import Attempts
 from epochfence.protocol.events import ToolCall
 
 
@@ -72,9 +72,9 @@ class SingleAttempt:
         """The deadline of a takeover attempt in another process."""
         self._ledger: AttemptLedger | None = None
         """The shared record of attempts. Set only if a takeover is possible."""
-        if run.tool.idempotent and CLAIMS not in tool_call.labels:
+        if run.tool.idempotent and CLAIMS_LABEL not in tool_call.labels:
             duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
-            first_attempt = Tries(runs_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
+            first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
             self._ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
         self._call_run = services.create_call_run(history)
 
@@ -144,7 +144,7 @@ class SingleAttempt:
                 return
             remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
             self._remote_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-            if not self.run.tool.has_attempt_after(snapshot.attempts.begun):
+            if not self.run.tool.has_attempt_after(snapshot.attempts.started_count):
                 return
             if self._call_log.now_ms() < due_ms:
                 await asyncio.sleep((due_ms - self._call_log.now_ms() + 1) / 1000)
@@ -165,7 +165,7 @@ class SingleAttempt:
                     self.run.release_slot()
             if acquired is not None:
                 break
-        self._start_attempt(acquired.attempts.begun, [], is_delayed=False)
+        self._start_attempt(acquired.attempts.started_count, [], is_delayed=False)
         open_calls.follow(self.run.call_id)
         try:
             # Keep the call marked as locally handled until `join` cancels this task.
@@ -232,7 +232,7 @@ async def _block_further_attempts(ledger: AttemptLedger | None) -> bool:
     if ledger is None:
         return True
     attempts = await retry(partial(ledger.update, partial(rules.mark_refused, attempt_number=1)))
-    return attempts.begun == 1
+    return attempts.started_count == 1
 
 
 async def _execute_with_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
@@ -265,7 +265,7 @@ async def _complete_by_lookup(
     call_log = services.call_log
     with suppress(EpochfenceError):
         tool_call = await call_log.fetch_tool_call(permit.call_id, permit.incarnation)
-        start = await call_log.ledger(ledgers.start(to_call_ref(permit))).fetch_newest_entry()
+        start = await call_log.ledger(ledgers.tool_start(to_call_ref(permit))).fetch_newest_entry()
         remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
         if remaining_ms <= 0:
             return

@@ -52,7 +52,7 @@ from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.tries import tries
+from epochfence.protocol.conventions.tries import attempts_ledger
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
@@ -350,7 +350,7 @@ class Calls:
             await require_write_access(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_checked_ledgers:
                 # Query a dummy ledger to fail early if the processor does not support ledgers.
-                await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
+                await self.log.ledger(attempts_ledger(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_checked_ledgers = True
             if tracing.is_tracing():
                 call_result = await _run_in_span(call)

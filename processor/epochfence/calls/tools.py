@@ -14,7 +14,7 @@ from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompens
 from epochfence.clients.function_runner import PreStartCheck
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]
@@ -29,7 +29,7 @@ _SHORT_SETTLE_MS = 25_000
 class PersonNeeded(NotCompensated):
     """Raise from an undo that no retry can fix. The call is escalated to an operator immediately, with `reason`."""
 
-    remark = Why.REFUSED
+    remark = ReasonCode.REFUSED
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

@@ -18,7 +18,7 @@ from uuid import UUID
 
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, ConversationEntry, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 
 TurnId: TypeAlias = str | int | UUID
 
@@ -69,23 +69,23 @@ class TurnOrder:
                 self._add_mark(record.number, entry)
             elif entry.agent == agent and isinstance(entry, CallRequested):
                 self._add_request(record.number, entry)
-            elif isinstance(entry, CallTakenBack):
+            elif isinstance(entry, CallRolledBack):
                 self._rollback_position_by_id[entry.call_id] = record.number
 
     def _add_mark(self, position: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._start_by_turn
-        if mark.after is not None and mark.after != mark.turn:
+        if mark.previous_turn is not None and mark.previous_turn != mark.turn:
             # The predecessor has no mark if it predates the use of turn ids.
-            self._start_by_turn.setdefault(mark.after, position - 1)
+            self._start_by_turn.setdefault(mark.previous_turn, position - 1)
             # A retry may change its predecessor, unless that would create a cycle.
-            if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.after)):
-                self._predecessor_by_turn[mark.turn] = mark.after
+            if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
+                self._predecessor_by_turn[mark.turn] = mark.previous_turn
         if not mark.is_end or (is_new and mark.is_declared):
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._current_turn:
             self._has_current_ended = True
-        for index, request in enumerate(self._requests if mark.adopts else ()):
-            if request.call_id in mark.adopts:
+        for index, request in enumerate(self._requests if mark.adopted_call_ids else ()):
+            if request.call_id in mark.adopted_call_ids:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
 
     def _start_turn(self, position: int, turn: str, *, is_declared: bool) -> None:
@@ -98,9 +98,9 @@ class TurnOrder:
 
     def _add_request(self, position: int, request: CallRequested) -> None:
         """Assign a request to a turn (rule 1). An unknown framework id belongs to a resumed run and is ignored."""
-        turn = request.note.get(TURN_ID)
-        is_model_call = "path" in request.note
-        if turn is not None and turn not in self._start_by_turn and request.note.get(DECLARED):
+        turn = request.metadata.get(TURN_ID)
+        is_model_call = "path" in request.metadata
+        if turn is not None and turn not in self._start_by_turn and request.metadata.get(DECLARED):
             self._start_turn(position, turn, is_declared=True)
         if turn is None and is_model_call and self._has_current_ended:
             self._current_turn = None

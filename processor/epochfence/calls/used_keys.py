@@ -31,12 +31,12 @@ async def record_start(call_log: CallLog, call_ref: CallRef) -> bool:
     if head is None or head.accepted:
         return False
     newest = await ledger.read_newest_record(head)
-    if newest is not None and newest.entry.is_other_than(call_ref):
+    if newest is not None and newest.entry.is_used_by_other_call(call_ref):
         # Keep pointing at the expired call; the append only renews the retention.
         key_use = newest.entry
         _warn_of_reuse(call_ref)
     await ledger.append(key_use, keep_ms=RETENTION_MS)
-    return key_use.is_other_than(call_ref)
+    return key_use.is_used_by_other_call(call_ref)
 
 
 async def warn_if_reused(call_log: CallLog, call_ref: CallRef) -> None:
@@ -65,13 +65,13 @@ async def record_no_effect(call_log: CallLog, call_ref: CallRef) -> None:
 async def has_earlier_effect(call_log: CallLog, call_ref: CallRef) -> bool:
     """Return whether an expired call with the same id may have an effect."""
     key_use = await call_log.ledger(ledgers.key_use(call_ref.call_id)).fetch_newest_entry()
-    return key_use is not None and key_use.is_other_than(call_ref)
+    return key_use is not None and key_use.is_used_by_other_call(call_ref)
 
 
 async def forward_idempotency_key(call_log: CallLog, refused_ref: CallRef, next_id: str) -> None:
     """Pass a refused run's idempotency key to the next run, if an expired call may have an effect under it."""
     key_use = await call_log.ledger(ledgers.key_use(refused_ref.call_id)).fetch_newest_entry()
-    if key_use is not None and key_use.is_other_than(refused_ref):
+    if key_use is not None and key_use.is_used_by_other_call(refused_ref):
         inherited = KeyUse(None, key_use.inherited_key or refused_ref.call_id)
         await call_log.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=RETENTION_MS)
 

@@ -37,12 +37,12 @@ from epochfence.clients.round_trip import CallConflictError, CallRefusedError, N
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
-from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
-from epochfence.protocol.conventions.remarks import remark_of
-from epochfence.protocol.conventions.right_to_start import ASKING_WHY, opening_why
-from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS as HOLD_MAX_MS
-from epochfence.protocol.conventions.right_to_start import holder as holder
+from epochfence.protocol.conventions.remarks import parse_event_reason
+from epochfence.protocol.conventions.right_to_start import MAX_START_WINDOW_MS as MAX_START_WINDOW_MS
+from epochfence.protocol.conventions.right_to_start import START_CLAIM_CODE, format_start_window
+from epochfence.protocol.conventions.right_to_start import find_winning_event_id as find_winning_event_id
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
@@ -72,7 +72,7 @@ class DecisionMetadata(NamedTuple):
     """
 
     event_id: str
-    waited_ms: int
+    decision_latency_ms: int
     dispatch: Dispatch | None
 
 
@@ -297,7 +297,7 @@ class CallHistory:
     async def read_error_detail(self) -> str:
         """Return the detail text of the event that aborted the call, or "" if it is missing or unreadable."""
         abort = next(filter(_dispatches_undo, await self._fetch_history_or_cached(_dispatches_undo)), None)
-        return "" if abort is None else remark_of(abort.decision.input.event_id).detail
+        return "" if abort is None else parse_event_reason(abort.decision.input.event_id).detail
 
     # ---- earlier decisions -------------------------------------------------------------------------------------------
 
@@ -374,9 +374,9 @@ def _build_no_call_error(decision: Decision, event: Event | None = None) -> Exce
     if hint is None:
         return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")
     if event is not None and decision.reason is Reason.MALFORMED:
-        violation = fault(event, decision.input.timestamp_ms, Parameters())
+        violation = find_fault(event, decision.input.timestamp_ms, Parameters())
         if violation is not None:
-            hint += f": {violation.why}"
+            hint += f": {violation.message}"
     return CallRefusedError(decision.call_id, decision.reason, hint)
 
 
@@ -397,7 +397,7 @@ def new_opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
     The id encodes how long the sender waits for the decision. With `finishes`, it also marks the call for forward
     recovery: if its outcome is in doubt, it is completed instead of undone.
     """
-    reason = opening_why(answer_timeout_ms)
+    reason = format_start_window(answer_timeout_ms)
     if finishes:
         reason += f"\n{FINISH_DETAIL}"
     return new_id(reason)
@@ -405,7 +405,7 @@ def new_opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
 
 def new_start_claim_id() -> str:
     """Return an event_id for a state query that also claims the right to start."""
-    return new_id(ASKING_WHY)
+    return new_id(START_CLAIM_CODE)
 
 
 class AbandonedStartRights:

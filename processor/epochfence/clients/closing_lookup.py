@@ -11,7 +11,7 @@ from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.closings import Closer, closing_of
+from epochfence.protocol.conventions.closings import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType
 
@@ -46,5 +46,5 @@ async def may_be_kept_by_operator(connection: Connection, later: CommittedDecisi
         return True
     if transition.event is not EventType.COMPENSATION:
         return False
-    closing = closing_of(transition)
-    return closing.effect_stays and closing.by is Closer.PERSON
+    closing = parse_resolution(transition)
+    return closing.is_effect_kept and closing.closed_by is Closer.PERSON

@@ -39,7 +39,7 @@ from epochfence.errors import PortableError, UsageError, must_be, must_be_functi
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
@@ -69,7 +69,7 @@ class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of t
     The function is retried in the next epoch. `payload` is stored in the log.
     """
 
-    remark: str = Why.NOT_UNDONE
+    remark: str = ReasonCode.NOT_UNDONE
 
     def __init__(self, payload: Body = None) -> None:
         super().__init__()
@@ -462,7 +462,9 @@ class Compensator(DispatchLoop):
             execution_id = stored.execution_id
             payload = stored.payload
             self._erase_payload_once_accepted(stored)
-        elif open_dispatch.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((Why.REFUSED, Why.NO_UNDO)):
+        elif open_dispatch.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith(
+            (ReasonCode.REFUSED, ReasonCode.NO_UNDO)
+        ):
             self._log_repeated_failure(run, dispatch.idempotency_key, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
 
@@ -589,7 +591,7 @@ async def _run_undo(function: CompensationFunction, run: CompensationRun, includ
         raise result.error
     if isinstance(result.error, NotCompensated):
         text = without_credentials((result.error.payload or b"").decode(errors="replace"))
-        if text == Why.NO_UNDO:
+        if text == ReasonCode.NO_UNDO:
             reason = text
         elif include_messages:
             reason = f"{result.error.remark}\n{text}"

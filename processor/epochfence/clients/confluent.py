@@ -29,10 +29,10 @@ from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import DECISIONS, topic_name
-from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
@@ -108,10 +108,10 @@ class EventSerializer(Serializer):
             value = encode_event(event)
         except (ValueError, TypeError) as error:
             raise SerializationError(f"the event cannot be written: {error}") from None
-        violation = fault(event, event.occurred_at_ms, Parameters())
+        violation = find_fault(event, event.occurred_at_ms, Parameters())
         # Size and age limits depend on the processor's settings, so they are not enforced here.
         if violation is not None and violation.reason is Reason.MALFORMED:
-            raise SerializationError(violation.why)
+            raise SerializationError(violation.message)
         return value
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
@@ -304,7 +304,7 @@ class SealedConsumer:
         self._synced_partitions.add(partition)
         if sealed:
             self._next_offsets[partition] = record.offset + 1
-        return [committed for committed in sealed if not is_about_ledger(committed.decision)]
+        return [committed for committed in sealed if not is_ledger_decision(committed.decision)]
 
     def _init_partition(self, partition: int) -> int:
         """Return the offset to seek to: early enough to read the checkpoint before the first decision to deliver."""

@@ -41,7 +41,7 @@ class PartitionProgress(Generic[Record]):
     @property
     def missing_seq(self) -> int | None:
         """The first sequence number missing from the log, or None."""
-        return self._seal.missing
+        return self._seal.missing_seq
 
     def rewind(self) -> None:
         """Prepare to refetch from `position`. Running handlers may still acknowledge their records."""
@@ -57,8 +57,8 @@ class PartitionProgress(Generic[Record]):
         if record.offset < self.position:
             # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
-        sealed = [record] if header is None else self._seal.take(record, header.seq, header.checkpoint)
-        if self._seal.take_void():
+        sealed = [record] if header is None else self._seal.add(record, header.seq, header.checkpoint)
+        if self._seal.drain_void():
             self._ends_with_void = True
         if sealed:
             self._ends_with_void = False

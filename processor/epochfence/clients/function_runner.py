@@ -27,7 +27,7 @@ from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import format_log_detail, format_refusal_reason, is_withheld, locate_error
 from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import ERROR
+from epochfence.protocol.conventions.remarks import ERROR_PREFIX
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.bulkhead import Bulkhead, Slot
@@ -123,7 +123,7 @@ async def run_tool(
         no_effect.suggest_declaration(result.error)
     if isinstance(result.error, AbortedError):
         error = result.error.reason
-        reason = f"{ERROR}{type(error).__name__}"
+        reason = f"{ERROR_PREFIX}{type(error).__name__}"
     else:
         error = result.error
         reason = warn_unknown_outcome("a tool", run.tool, run.call_id, error)
@@ -162,7 +162,7 @@ def warn_unknown_outcome(subject: str, tool: str, call_id: str, error: BaseExcep
     details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
     message = f"{subject} raised, so its outcome is unknown"
     log.warning(message, tool=tool, call_id=call_id, error=error_type, **locate_error(error), **details)
-    return f"{ERROR}{error_type}"
+    return f"{ERROR_PREFIX}{error_type}"
 
 
 # ---- capturing results and errors ------------------------------------------------------------------------------------

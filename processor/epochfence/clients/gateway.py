@@ -30,7 +30,7 @@ from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
@@ -307,7 +307,7 @@ class ToolGateway(DispatchLoop):
         """Replace an oversized result. A success becomes UNKNOWN and is undone, since the planner cannot get it."""
         self._undecided_results.pop(result.event_id, None)
         if result.outcome is Outcome.SUCCESS:
-            await self._report_outcome(start, Outcome.UNKNOWN, None, Why.SIZE)
+            await self._report_outcome(start, Outcome.UNKNOWN, None, ReasonCode.RESULT_TOO_LARGE)
         else:
             await self._report_outcome(start, result.outcome, None)
 

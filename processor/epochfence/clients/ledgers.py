@@ -20,7 +20,7 @@ from epochfence.log.archive_marks import is_archive_mark
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol import ledgers
-from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerAnswer, LedgerVerdict, ledger_answer
+from epochfence.protocol.ledgers import MAX_KEEP_MS, LedgerResponse, LedgerVerdict, parse_ledger_response
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
@@ -79,7 +79,7 @@ def to_stored_name(name: str) -> str:
         raise UsageError("the name of a ledger is not UTF-8") from None
     if not encoded:
         raise UsageError("the name of a ledger is empty")
-    return ledgers.shortened_name(name)
+    return ledgers.shorten_ledger_name(name)
 
 
 class Ledgers:
@@ -134,20 +134,22 @@ class Ledgers:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
         now_ms = self._connection.now_ms()
         stored_name = to_stored_name(name)
-        event = ledgers.request(event_id or new_id(), stored_name, action, body, expect, keep_ms, self._source, now_ms)
+        event = ledgers.build_ledger_request(
+            event_id or new_id(), stored_name, action, body, expect, keep_ms, self._source, now_ms
+        )
         with self._connection.watch(event.call_id) as watch:
             committed = await submit_event(
                 self._connection, watch, event, self._decision_timeout_ms, on_skipped=self._cache.add
             )
         response = _parse_response(committed, len(body or b""))
         self._cache.add_response(committed, response)
-        ledger = response.ledger
+        ledger = response.state
         return LedgerHead(
             name,
             ledger.incarnation,
-            ledger.entries,
+            ledger.entry_count,
             ledger.closed,
-            response.said in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
+            response.verdict in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
             committed.decision.input.timestamp_ms,
             response.retention_ms,
             response.max_body_bytes,
@@ -211,23 +213,27 @@ class Ledgers:
             raise UnansweredError(f"an entry of {to_stored_name(head.name)!r} could not be read {within}") from None
 
 
-def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
+def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerResponse:
     """Extract the ledger response from a decision, or raise if the request itself was rejected."""
     decision = committed.decision
-    response = ledger_answer(committed.decision)
-    if response is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
+    response = parse_ledger_response(committed.decision)
+    if (
+        response is None
+        and decision.reason is Reason.MALFORMED
+        and decision.rules_version < ledgers.MIN_LEDGER_RULES_VERSION
+    ):
         raise LedgersUnavailableError(
-            f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.FIRST_RULES}: "
+            f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.MIN_LEDGER_RULES_VERSION}: "
             "upgrade the processor, and remove its setting rules_version. On a file, an older program has started the "
             "processor: when no older program is left, end the processor too. `epochfence doctor` shows its process"
         )
     if response is None:
         raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {decision.reason}")
-    if response.said is LedgerVerdict.MALFORMED:
-        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {response.said}")
-    if response.said is LedgerVerdict.OVERSIZED:
+    if response.verdict is LedgerVerdict.MALFORMED:
+        raise UsageError(f"the processor has rejected a request to {decision.call_id!r} as {response.verdict}")
+    if response.verdict is LedgerVerdict.OVERSIZED:
         raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {response.max_body_bytes:,}")
-    if response.said is LedgerVerdict.EXPIRED:
+    if response.verdict is LedgerVerdict.EXPIRED:
         raise UsageError(
             f"a request to {decision.call_id!r} was older than retention_ms ({response.retention_ms:,}) when it reached "
             "the log. Check the clock of this machine"
@@ -259,17 +265,17 @@ class _EntryCache:
     def add(self, committed: CommittedDecision) -> _LinkedEntry | None:
         """Cache and return the decision's entry, or return None if it has none."""
         linked = self._entries.get((committed.partition, committed.decision.seq))
-        return linked or self.add_response(committed, ledger_answer(committed.decision))
+        return linked or self.add_response(committed, parse_ledger_response(committed.decision))
 
-    def add_response(self, committed: CommittedDecision, response: LedgerAnswer | None) -> _LinkedEntry | None:
+    def add_response(self, committed: CommittedDecision, response: LedgerResponse | None) -> _LinkedEntry | None:
         """Like `add`, for a decision whose response is already parsed."""
         position = committed.partition, committed.decision.seq
         if position in self._entries:
             return self._entries[position]
         if response is None or response.body is None:
             return None
-        entry = LedgerEntry(response.ledger.entries, response.body, committed.decision.input.timestamp_ms)
-        linked = self._entries[position] = _LinkedEntry(entry, response.ledger.incarnation, response.previous_seq)
+        entry = LedgerEntry(response.state.entry_count, response.body, committed.decision.input.timestamp_ms)
+        linked = self._entries[position] = _LinkedEntry(entry, response.state.incarnation, response.previous_seq)
         self._size_bytes += len(entry.body) + _ENTRY_OVERHEAD_BYTES
         while self._size_bytes > _CACHE_BYTES:
             _, oldest = self._entries.popitem(last=False)

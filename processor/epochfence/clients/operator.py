@@ -24,8 +24,8 @@ from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, prepares_keeping, signed_note
-from epochfence.protocol.conventions.remarks import DETAIL_CHARACTERS, Why
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
+from epochfence.protocol.conventions.remarks import MAX_DETAIL_CHARS, ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
@@ -205,14 +205,18 @@ class Operator:
         Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late result or a
         new epoch. Raises UsageError if the note is too long.
         """
-        async for committed in self._close(call_id, self._format_reason(Why.BY_HAND, note), new_id(), reviewed):
+        async for committed in self._close(
+            call_id, self._format_reason(ReasonCode.UNDONE_BY_HAND, note), new_id(), reviewed
+        ):
             yield committed
 
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
-        async for committed in self._close(call_id, self._format_reason(Why.KEPT, note), KEPT_EXECUTION_ID, reviewed):
+        async for committed in self._close(
+            call_id, self._format_reason(ReasonCode.KEPT, note), KEPT_EXECUTION_ID, reviewed
+        ):
             yield committed
 
     async def _close(
@@ -238,7 +242,7 @@ class Operator:
             tracker = _ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
                 if needs_new_epoch:
-                    response = await self._send_fence(tracker, state, Why.KEEPING)
+                    response = await self._send_fence(tracker, state, ReasonCode.OPERATOR_EPOCH)
                 else:
                     response = await self._send_ok(tracker, state, reason, execution_id)
                 if tracker.terminal is None:
@@ -257,7 +261,7 @@ class Operator:
         if state_response.decision.live_epoch == state_response.decision.committed_epoch:
             return False
         transition = await find_last_transition(self._connection, state_response)
-        return transition is not None and prepares_keeping(transition)
+        return transition is not None and opens_operator_epoch(transition)
 
     async def _require_unsettled(self, response: CommittedDecision) -> None:
         """Raise NothingToResolveError if the response shows that the call is already closed."""
@@ -276,9 +280,9 @@ class Operator:
 
     def _format_reason(self, reason_code: str, note: str) -> str:
         """Combine the reason code and the signed note for `new_id`. Raises UsageError if the note is too long."""
-        detail = signed_note(self._name, note)
-        if len(detail) > DETAIL_CHARACTERS:
-            raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
+        detail = format_operator_note(self._name, note)
+        if len(detail) > MAX_DETAIL_CHARS:
+            raise UsageError(f"the note is too long: with your name it may have {MAX_DETAIL_CHARS} characters")
         return f"{reason_code}\n{detail}"
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:

@@ -16,7 +16,7 @@ from epochfence.clients.call_state import (
     ABANDONED_START_RIGHTS,
     CallHistory,
     DecisionMetadata,
-    holder,
+    find_winning_event_id,
     new_start_claim_id,
 )
 from epochfence.clients.cluster_retries import retry
@@ -39,7 +39,7 @@ from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
@@ -104,7 +104,7 @@ def may_have_unused_start_right(opening: DecisionMetadata) -> bool:
 
     True if the decision came too late for the sender, or if the sender was in this process and stopped waiting.
     """
-    holder_id = holder([opening])
+    holder_id = find_winning_event_id([opening])
     return holder_id is None or ABANDONED_START_RIGHTS.contains(holder_id)
 
 
@@ -119,7 +119,7 @@ async def claim_unused_start_right(connection: Connection, call_id: str, source:
         if not isinstance(state, Permit) or state.epoch != 1:
             return None
         decisions = await history.fetch_decision_metadata()
-    holder_id = holder(decisions) if decisions else None
+    holder_id = find_winning_event_id(decisions) if decisions else None
     if holder_id is None:
         return None
     if holder_id == query.event_id or ABANDONED_START_RIGHTS.claim(holder_id):
@@ -216,7 +216,9 @@ class RunningTools:
 
     async def report_oversized(self, permit: Permit) -> None:
         """Report UNKNOWN instead of an oversized result. The planner cannot receive it, so the call is undone."""
-        unknown = build_result_event(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
+        unknown = build_result_event(
+            permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), ReasonCode.RESULT_TOO_LARGE
+        )
         await retry(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:
@@ -292,7 +294,7 @@ class CallDriver:
         first_dispatch = decisions[0].dispatch if decisions else None
         if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
             return "another's"
-        return holder(decisions)
+        return find_winning_event_id(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
         """Start the tool, unless an already received decision has invalidated the permit."""

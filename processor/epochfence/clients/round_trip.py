@@ -15,7 +15,7 @@ from epochfence.clients.outcomes import PermitOrOutcome
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import remarks
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.vocabulary import Reason
@@ -63,7 +63,7 @@ def new_id(reason: str = "") -> str:
     if not reason:
         return random_part
     reason_code, _, detail = reason.partition("\n")
-    return remarks.event_id(reason_code, random_part, detail)
+    return remarks.build_event_id(reason_code, random_part, detail)
 
 
 async def submit_event(
@@ -103,7 +103,7 @@ def is_decision_for(decision: Decision, event: Event) -> bool:
 
 def build_state_query(call_id: str, source: str, now_ms: int, event_id: str = "") -> Timeout:
     """Build a no-op Timeout event, whose decision reports the call's state."""
-    return question_event(event_id or new_id(), call_id, f"{source} asks where the call stands", now_ms)
+    return build_state_query_event(event_id or new_id(), call_id, f"{source} asks where the call stands", now_ms)
 
 
 async def cancel_and_wait(tasks: Iterable["asyncio.Task[Any]"]) -> None:

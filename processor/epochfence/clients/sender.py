@@ -20,7 +20,7 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings
@@ -273,12 +273,12 @@ class JsonLinesSender:
         now_ms = wall_clock_ms()
         try:
             event = read_event(line, self._lines_read, now_ms=now_ms).event
-            violation = fault(event, now_ms, self._parameters)
+            violation = find_fault(event, now_ms, self._parameters)
             if violation is not None and violation.reason is Reason.MALFORMED:
-                raise TextError(violation.why)
+                raise TextError(violation.message)
             self._sender.send(self._lines_read, event)
             if violation is not None:
-                self._on_warning(self._lines_read, violation.why)
+                self._on_warning(self._lines_read, violation.message)
         except (TextError, EncodeError) as error:
             self._reject_line(UsageError(str(error)))
         except EpochfenceError as error:

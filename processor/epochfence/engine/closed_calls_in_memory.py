@@ -131,7 +131,7 @@ class MemoryTable:
         """Yield the closed calls whose side effect may still exist."""
         return (self._decode_slot(self._slots.find(call_id)) for call_id in sorted(self._lingering_ids))
 
-    def recall(self, call_id: str) -> CallRecord | None:
+    def get_record(self, call_id: str) -> CallRecord | None:
         slot = self._slots.find(call_id)
         return None if slot == _NO_SLOT else self._decode_slot(slot)
 
@@ -177,7 +177,7 @@ class MemoryTable:
             self._lingering_ids.discard(call_id)
             self.closed_count -= not is_ledger_key(call_id)
 
-    def due(self, before_ms: int) -> list[tuple[int, str]]:
+    def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         slots, expired = self._slots, []
         while self._period_heap and self._period_heap[0] * _PERIOD_MS < before_ms:

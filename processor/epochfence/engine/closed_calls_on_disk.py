@@ -12,7 +12,7 @@ from epochfence.engine.table_writing import KeyValueRow, iter_table_rows, to_cha
 from epochfence.errors import StoreError
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
-from epochfence.protocol.partition import ClosedCalls, TableChanges
+from epochfence.protocol.partition import ClosedCallStore, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
@@ -36,7 +36,7 @@ class KeyValueStore(Protocol):
         """Delete the keys in [start, end)."""
 
 
-class ClosedStore(ClosedCalls, Protocol):
+class ClosedStore(ClosedCallStore, Protocol):
     """Transactional storage for a partition's closed calls: a MemoryTable or a TableStore. Not thread-safe."""
 
     @property
@@ -158,7 +158,7 @@ class StoredTable:
             # A later row may replace this one. If none does, `iter_open_calls` raises the error.
             self._staged += ((self._open_prefix + key, value), (self._closed_prefix + key, None))
 
-    def recall(self, call_id: str) -> CallRecord | None:
+    def get_record(self, call_id: str) -> CallRecord | None:
         value = self._store.get(self._closed_prefix + call_id.encode())
         if value is None:
             return None
@@ -177,7 +177,7 @@ class StoredTable:
             self._loaded_lingering.add(call_id.encode())
         return record
 
-    def due(self, before_ms: int) -> list[tuple[int, str]]:
+    def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) pairs, oldest first, and stage the deletion of their index entries."""
         expired: list[tuple[int, str]] = []
         if before_ms <= self._oldest_ms:
@@ -203,7 +203,7 @@ class StoredTable:
             self._stage_record(record, key, value)
             if not is_ledger_key(record.call_id):
                 self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._loaded_ids)
-        for call_id in table_changes.forgotten:
+        for call_id in table_changes.expired:
             self._stage_delete(call_id.encode())
             self._closed_delta -= call_id in self._loaded_ids
         self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")

@@ -158,15 +158,15 @@ class Recovery:
             last_record, sealed_runs, missing_seq = None, 0, None
             for record in self._history.read(self._topic_metadata.decisions_topic, start, bounds.high_watermark):
                 preview = self._decode_or_raise(record, self._output_decoder.glance)
-                if seal.take(record, preview.seq, preview.checkpoint):
-                    last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing
+                if seal.add(record, preview.seq, preview.checkpoint):
+                    last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing_seq
             if sealed_runs > 1 or start == bounds.earliest:
                 if self._group_seq is None:
                     # With a group seq, `_require_last_decisions` detects this loss instead.
-                    missing_seq = missing_seq or seal.cut_off
+                    missing_seq = missing_seq or seal.cut_off_seq
                 if missing_seq is not None:
                     raise self._decision_gap_error(f"seq {missing_seq} is missing")
-                self._has_torn_tail = bool(seal.unsealed or seal.take_void())
+                self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
                 return (
                     None if last_record is None else self._decode_or_raise(last_record, self._output_decoder.decision)
                 )
@@ -279,7 +279,7 @@ class Recovery:
             write_to_store(
                 store, TableChanges(LoadedTable(last, state.partition.calls, state.store).collect_records(), []), last
             )
-        state.partition.keep_closed_in(store)
+        state.partition.attach_closed_store(store)
         state.store = store
         return recovered
 
@@ -358,7 +358,7 @@ class Recovery:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         partition = Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
         partition.load(table.open_records.values())
-        partition.keep_closed_in(table.store)
+        partition.attach_closed_store(table.store)
         offsets = [position.next_offset for position in checkpoint.inputs]
         return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.store)
 
@@ -386,7 +386,7 @@ class Recovery:
         if state.partition.seq != last.seq:
             raise self._decision_gap_error(f"seq {state.partition.seq + 1} is missing before seq {last.seq}")
         rewrite: dict[str, CallRecord | None] = dict.fromkeys(stale)
-        rewrite.update({call_id: state.partition.record(call_id) for call_id in changed})
+        rewrite.update({call_id: state.partition.get_record(call_id) for call_id in changed})
         return RecoveryResult(state, TableRewrite(rewrite, last))
 
     # ---- validation --------------------------------------------------------------------------------------------------

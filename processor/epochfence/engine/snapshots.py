@@ -19,7 +19,7 @@ from epochfence.log.snapshots import find_newest_snapshot
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.snapshot import SnapshotEntry, UnfinishedIndex, mark_of
+from epochfence.protocol.snapshot import SnapshotEntry, UnfinishedIndex, to_snapshot_mark
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.snapshots import encode_snapshot
 
@@ -93,7 +93,7 @@ class SnapshotWriter:
             return None
         self._begin_interval(checkpoint.seq)
         while True:
-            header = encode_snapshot(self.index.snapshot(checkpoint.seq, max_entries), checkpoint)
+            header = encode_snapshot(self.index.build_snapshot(checkpoint.seq, max_entries), checkpoint)
             if len(header) <= MAX_HEADER_BYTES:
                 return header
             max_entries //= 2
@@ -175,7 +175,7 @@ def _add_marks(entries: EntriesByIncarnation, decisions: Iterable[Decision]) -> 
     """Add the missing marks to `entries`. Return the incarnations whose first decision was seen."""
     opened = set()
     for decision in decisions:
-        mark = mark_of(decision)
+        mark = to_snapshot_mark(decision)
         entry = entries.get(decision.incarnation or 0)
         if mark and entry is not None and mark not in entry.marks:
             entry.add(mark)

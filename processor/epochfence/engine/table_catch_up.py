@@ -16,7 +16,7 @@ from epochfence.log.archive_marks import reconstruct_ledger_record
 from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.ledgers import key_in_table, ledger_answer
+from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk
@@ -56,7 +56,7 @@ class TableReplayer:
         self._topic_metadata = topic_metadata
         self._output_decoder = output_decoder
         self._state = state
-        state.partition.keep_closed_in(state.store)
+        state.partition.attach_closed_store(state.store)
         ends = [position.next_offset for position in last.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = Inputs(history, topic_metadata.input_topics, bounds)
@@ -101,7 +101,7 @@ class TableReplayer:
         write_to_store(self._state.store, table_changes, checkpoint)
         partition.commit()
         self._state.chain.commit(head)
-        return {*table_changes.changed, *table_changes.forgotten}
+        return {*table_changes.changed, *table_changes.expired}
 
     def _replay_decision(self, logged: Decision, checkpoint: Checkpoint) -> None:
         partition = self._state.partition
@@ -123,15 +123,15 @@ class TableReplayer:
 
         If it appends to such a ledger, restore the ledger instead and return False.
         """
-        partition, response = self._state.partition, ledger_answer(logged)
+        partition, response = self._state.partition, parse_ledger_response(logged)
         if response is None:
-            return logged.call_seq > 1 and partition.record(logged.call_id) is None
-        key, incarnation = key_in_table(logged.call_id), response.ledger.incarnation
-        if incarnation is None or incarnation >= cut_offset or partition.record(key) is not None:
+            return logged.call_seq > 1 and partition.get_record(logged.call_id) is None
+        key, incarnation = to_table_key(logged.call_id), response.state.incarnation
+        if incarnation is None or incarnation >= cut_offset or partition.get_record(key) is not None:
             return False
         if response.body is None or fold_input.event is None:
             return True
-        partition.take_up_ledger(reconstruct_ledger_record(response, fold_input.event, logged.input))
+        partition.restore_ledger(reconstruct_ledger_record(response, fold_input.event, logged.input))
         return False
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
@@ -143,7 +143,7 @@ class TableReplayer:
         if logged.input.offset != start or end <= start:
             raise self._divergence_error(logged, f"it skips the offsets from {start} to before {end}: there are none")
         self._state.partition.rules_version = logged.rules_version
-        replayed = self._state.partition.repaired(logged.input)
+        replayed = self._state.partition.decide_repair(logged.input)
         self._require_equal(replayed, logged)
         self._walk.inputs.pass_by(input_index, end - 1)
 

@@ -36,14 +36,14 @@ from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, max_decision_bytes
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
-from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
+from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
+from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, versioned_topic_id
 from epochfence.protocol.events import Event, Input
-from epochfence.protocol.ledgers import is_about_ledger, is_ledger_key
+from epochfence.protocol.ledgers import is_ledger_decision, is_ledger_key
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.seal import Head
-from epochfence.protocol.snapshot import mark_of
+from epochfence.protocol.seal import SealHead
+from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import RejectionKind, count_rejections, is_sender_fault, rejection_kind
 from epochfence.wire.codec import (
@@ -65,7 +65,7 @@ class CommitResult(NamedTuple):
     """Counts by (verdict, reason, orphaned_effect), excluding ledger decisions."""
     fallback_count: int
     """Records decided by the fold rather than the fused path."""
-    doubt_resolutions: list[DoubtEnd]
+    doubt_resolutions: list[DoubtResolution]
     """One item per decision that resolved a call in doubt (one with no result, but possibly an effect)."""
     rejection_counts: dict[RejectionKind, int]
     """Inputs rejected because their sender is misconfigured."""
@@ -91,9 +91,9 @@ class TaskState:
         return len(self.partition.calls) + self.store.closed_count
 
     @property
-    def head(self) -> Head:
+    def head(self) -> SealHead:
         """The seq and hash of the last checkpoint."""
-        return Head(self.partition.seq, self.chain.head.decisions)
+        return SealHead(self.partition.seq, self.chain.head.decisions)
 
 
 class PartitionTask:
@@ -130,7 +130,7 @@ class PartitionTask:
             self._fused = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
         self._chain = state.chain
         self._store = state.store
-        self._partition.keep_closed_in(state.store)
+        self._partition.attach_closed_store(state.store)
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
         self._held_body: bytes | None = None
@@ -151,7 +151,7 @@ class PartitionTask:
         """`_table_changes` with cached encodings."""
         self._decision_counts: dict[DecisionCountKey, int] = {}
         self._fallback_count = 0
-        self._doubt_resolutions: list[DoubtEnd] = []
+        self._doubt_resolutions: list[DoubtResolution] = []
         self._rejection_counts: dict[RejectionKind, int] = {}
         self._escalated: list[tuple[str, int]] = []
         self._undo_detector = RepeatedUndoDetector()
@@ -207,9 +207,9 @@ class PartitionTask:
         return tuple(self._committed_offsets)
 
     @property
-    def committed_head(self) -> Head:
+    def committed_head(self) -> SealHead:
         """The last committed checkpoint. The next commit stores it in the metadata of the group's offsets."""
-        return Head(self._committed_seq, self._chain.head.decisions)
+        return SealHead(self._committed_seq, self._chain.head.decisions)
 
     def decide(self, limit: int, now_ms: int, sink: Sink, available_bytes: int = 1 << 40) -> int:
         """Decide up to `limit` records, stopping once `available_bytes` are written. Return how many were decided.
@@ -268,17 +268,17 @@ class PartitionTask:
         call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
-        if self._snapshot_index is not None and (mark := mark_of(decision)):
-            self._snapshot_index.note(self._partition.calls[decision.call_id], mark)
+        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
+            self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
             count_rejections(self._rejection_counts, rejection_kind(decision.reason, source.topic, event))
-        if resolution := doubt_end_of(decision):
+        if resolution := classify_doubt_resolution(decision):
             self._doubt_resolutions.append(resolution)
         if decision.verdict is Verdict.ESCALATE:
             self._escalated.append((decision.call_id, decision.live_epoch))
         if record.input_index == _COMPENSATIONS and self._undo_detector.observe(decision):
             self._repeated_undos += 1
-        if decision.call_seq or not is_about_ledger(decision):
+        if decision.call_seq or not is_ledger_decision(decision):
             decision_kind = decision.verdict, decision.reason, decision.orphaned_effect
             self._decision_counts[decision_kind] = self._decision_counts.get(decision_kind, 0) + 1
         return decision
@@ -310,7 +310,7 @@ class PartitionTask:
         source = Input(
             self._topic_metadata.input_topics[input_index], self.partition_id, self._next_offsets[input_index], 0, ""
         )
-        decision = self._partition.repaired(source)
+        decision = self._partition.decide_repair(source)
         self._next_offsets[input_index] = to_offset
         self._add_decision(b"", self._encoder.body(decision), self._encoder.tail(now_ms, None), sink)
 
@@ -356,7 +356,7 @@ class PartitionTask:
         tail = self._encoder.tail(now_ms, checkpoint)
         snapshot = None
         if self._snapshots is not None:
-            self._snapshots.index.forget(self._table_changes.forgotten)
+            self._snapshots.index.remove_expired(self._table_changes.expired)
             size = len(self._held_key) + len(self._held_body) + len(tail)
             available_bytes = max_decision_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
             snapshot = self._snapshots.build_header_if_due(checkpoint, self._unsealed_bytes + size, available_bytes)
@@ -376,7 +376,7 @@ class PartitionTask:
             inputs=tuple(
                 map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, self._next_offsets)
             ),
-            decisions_topic_id=stated_topic_id(topic_metadata.decisions_topic_id, partition.rules_version),
+            decisions_topic_id=versioned_topic_id(topic_metadata.decisions_topic_id, partition.rules_version),
             partition_count=topic_metadata.partition_count,
             stream_time_ms=partition.stream_time_ms,
             retention_ms=partition.parameters.retention_ms,
@@ -415,7 +415,7 @@ class PartitionTask:
     def abort(self) -> None:
         """Restore the state of the last commit. The caller must fetch the inputs again from there."""
         has_decided = self.seq != self._committed_seq
-        self._partition.undo()
+        self._partition.abort()
         self._store.abort()
         self._chain.roll_back()
         self._next_offsets = list(self._committed_offsets)

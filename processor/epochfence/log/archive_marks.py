@@ -13,10 +13,10 @@ from itertools import count
 
 from epochfence.log.interface import PartitionHistory, TopicFacts
 from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
-from epochfence.protocol.ledgers import PREFIX, LedgerAnswer, is_ledger_key, key_in_table
+from epochfence.protocol.ledgers import LEDGER_PREFIX, LedgerResponse, is_ledger_key, to_table_key
 from epochfence.protocol.records import CallRecord, cancelled
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
 from epochfence.wire.errors import DecodeError
@@ -24,13 +24,13 @@ from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS
 
 TIMEOUTS_INDEX = INPUT_TOPICS.index("timeouts")
-KEY_LEDGER_PREFIX = PREFIX + KEY_PREFIX
-CONVERSATION_LEDGER_PREFIX = PREFIX + "conversation/"
+KEY_LEDGER_PREFIX = LEDGER_PREFIX + KEY_PREFIX
+CONVERSATION_LEDGER_PREFIX = LEDGER_PREFIX + "conversation/"
 ARCHIVE_MARK = b'{"archived":true}'
 _NEWEST_ONLY_PREFIXES = (
-    PREFIX + RESOURCE_PREFIX,
+    LEDGER_PREFIX + RESOURCE_PREFIX,
     KEY_LEDGER_PREFIX,
-    PREFIX + "queue/",
+    LEDGER_PREFIX + "queue/",
     CONVERSATION_LEDGER_PREFIX + "~clients/",
 )
 _QUERY_CALL_ID_PREFIX = "~archive/"
@@ -46,19 +46,19 @@ def needs_only_newest_entry(call_id: str) -> bool:
 
 
 def is_archive_mark(ledger_name: str, body: bytes) -> bool:
-    return body == ARCHIVE_MARK and (PREFIX + ledger_name).startswith(CONVERSATION_LEDGER_PREFIX)
+    return body == ARCHIVE_MARK and (LEDGER_PREFIX + ledger_name).startswith(CONVERSATION_LEDGER_PREFIX)
 
 
-def reconstruct_ledger_record(response: LedgerAnswer, event: Event, position: Input) -> CallRecord:
+def reconstruct_ledger_record(response: LedgerResponse, event: Event, position: Input) -> CallRecord:
     """Rebuild a partly archived ledger's table record as it was just before the entry in `response`.
 
     The opening time is unknown and set to 0.
     """
     record = cancelled(event, position, response.previous_seq)
-    record.call_id = key_in_table(event.call_id)
+    record.call_id = to_table_key(event.call_id)
     record.opened_at_ms = 0
-    record.incarnation = response.ledger.incarnation
-    record.live_epoch = response.ledger.entries - 1
+    record.incarnation = response.state.incarnation
+    record.live_epoch = response.state.entry_count - 1
     record.commit_seq = response.previous_seq or None
     return record
 
@@ -78,7 +78,7 @@ def build_archive_query(partition: int, partition_count: int, now_ms: int, cut: 
         candidate for candidate in call_ids if partition_of(candidate.encode(), partition_count) == partition
     )
     event_id = f"archive:{now_ms}" if cut is None else _CUT_EVENT_ID_PREFIX + encode_checkpoint(cut).hex()
-    return question_event(event_id, call_id, "archive", now_ms)
+    return build_state_query_event(event_id, call_id, "archive", now_ms)
 
 
 def is_archive_query(decision: Decision) -> bool:

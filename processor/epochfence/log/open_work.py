@@ -12,11 +12,11 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import ROLLBACK, block_of, is_undo, undone_by
-from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_of, shortened_name
+from epochfence.protocol.conventions.relations import ROLLBACK, get_block_kind, get_undo_target, is_undo
+from epochfence.protocol.ledgers import LEDGER_PREFIX, shorten_ledger_name, to_ledger_state, to_table_key
 from epochfence.protocol.records import CallRecord
 
 
@@ -33,10 +33,10 @@ def get_dependency_keys(open_call: CallRecord) -> list[str]:
         return []
     if is_undo(open_call.call_id):
         return [_get_undo_target(open_call)]
-    if block_of(open_call.call_id, open_call.tool) == ROLLBACK:
+    if get_block_kind(open_call.call_id, open_call.tool) == ROLLBACK:
         return [_to_table_key(ledgers.conversation(_parse_conversation_id(open_call)).name)]
     call_ref = CallRef(open_call.call_id, open_call.incarnation)
-    return [_to_table_key(ledgers.start(call_ref).name), _to_table_key(ledgers.inner(str(call_ref)).name)]
+    return [_to_table_key(ledgers.tool_start(call_ref).name), _to_table_key(ledgers.nested_calls(str(call_ref)).name)]
 
 
 def find_retention_needs(
@@ -53,15 +53,15 @@ def find_retention_needs(
             if records:
                 needs.append(RetentionNeed(min(call.opened_at_ms, records[0].opened_at_ms), call.call_id))
             # The target has expired, but was still retained when the undo opened, which bounds its age.
-            elif retention_ms != UNTIL_ARCHIVED_MS:
+            elif retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
                 needs.append(RetentionNeed(call.opened_at_ms - retention_ms - call.timeout_ms, call.call_id))
-        elif ledger_open_times := [record.opened_at_ms for record in records if ledger_of(record).entries]:
+        elif ledger_open_times := [record.opened_at_ms for record in records if to_ledger_state(record).entry_count]:
             needs.append(RetentionNeed(min(call.opened_at_ms, *ledger_open_times), call.call_id))
     return sorted(needs)
 
 
 def _to_table_key(ledger_name: str) -> str:
-    return key_in_table(PREFIX + shortened_name(ledger_name))
+    return to_table_key(LEDGER_PREFIX + shorten_ledger_name(ledger_name))
 
 
 def _get_undo_target(undo: CallRecord) -> str:
@@ -70,7 +70,9 @@ def _get_undo_target(undo: CallRecord) -> str:
     The undo's own id may be hashed. Its idempotency key then names the target, as `call_id` or `call_id@incarnation`.
     """
     call_id, _, incarnation = undo.idempotency_key.rpartition("@")
-    return undone_by(undo.call_id, {}) or (call_id if call_id and incarnation.isdecimal() else undo.idempotency_key)
+    return get_undo_target(undo.call_id, {}) or (
+        call_id if call_id and incarnation.isdecimal() else undo.idempotency_key
+    )
 
 
 def _parse_conversation_id(rollback: CallRecord) -> str:

@@ -30,7 +30,7 @@ def _feed_seal(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> li
         seq, checkpoint = decoder.glance(record.value)
     except DecodeError:
         return [record]
-    return seal.take(record, seq, checkpoint)
+    return seal.add(record, seq, checkpoint)
 
 
 class SealedRange:
@@ -46,7 +46,7 @@ class SealedRange:
     @property
     def cut_off_seq(self) -> int | None:
         """After iteration: the missing sequence number that made all later decisions void, if any."""
-        return self._seal.cut_off
+        return self._seal.cut_off_seq
 
     def __iter__(self) -> Iterator[LogRecord]:
         start, end = self._bounds

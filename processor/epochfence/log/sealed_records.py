@@ -59,12 +59,12 @@ class SealFilter:
             seq, checkpoint = self._decoder.glance(record.value)
         except DecodeError:
             return [record]
-        sealed = seal.take(record, seq, checkpoint)
-        void = seal.take_void()
+        sealed = seal.add(record, seq, checkpoint)
+        void = seal.drain_void()
         if void:
             self._record_void(partition, void)
-        if sealed and seal.missing is not None:
-            raise lost_decisions_error(self._topic, partition, seal.missing)
+        if sealed and seal.missing_seq is not None:
+            raise lost_decisions_error(self._topic, partition, seal.missing_seq)
         if sealed:
             self._partitions_with_void_tail.discard(partition)
         if seal.unsealed:
@@ -117,8 +117,8 @@ class SealFilter:
     def raise_if_cut_off(self, partition: int) -> None:
         """After a read, raise LogError if a missing decision has made all later ones void."""
         seal = self._seals.get(partition)
-        if seal is not None and seal.cut_off is not None:
-            raise lost_decisions_error(self._topic, partition, seal.cut_off)
+        if seal is not None and seal.cut_off_seq is not None:
+            raise lost_decisions_error(self._topic, partition, seal.cut_off_seq)
 
     def get_unsealed(self, partition: int) -> list[CommittedRecord]:
         seal = self._seals.get(partition)

@@ -93,8 +93,8 @@ def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_sta
     sealed_transactions = 0
     is_contradicted = False
     for seq, checkpoint, snapshot_record in scanned:
-        if seal.take(seq, seq, checkpoint):
-            if seal.missing is not None:
+        if seal.add(seq, seq, checkpoint):
+            if seal.missing_seq is not None:
                 return []
             sealed_transactions += 1
             is_contradicted = False

@@ -406,12 +406,12 @@ def _get_cut_limit(record: CallRecord) -> _CutLimit:
     if record.incarnation is None:
         # A call that never opened has no ToolCall offset, so fall back to its time.
         return _CutLimit(time_ms=record.opened_at_ms)
-    name = record.call_id.removeprefix(ledgers.key_in_table(""))
+    name = record.call_id.removeprefix(ledgers.to_table_key(""))
     if ledgers.is_ledger_key(record.call_id) and archive_marks.needs_only_newest_entry(name) and record.commit_seq:
         return _CutLimit(seq=record.commit_seq)
     return _CutLimit(offset=record.incarnation)
 
 
 def _list_blockers(needs: Iterable[open_work.RetentionNeed], cuts: Iterable[_Cut]) -> list[str]:
-    table_keys = (key.removeprefix(ledgers.key_in_table("")) for cut in cuts for key in cut.blocked_by)
+    table_keys = (key.removeprefix(ledgers.to_table_key("")) for cut in cuts for key in cut.blocked_by)
     return list(dict.fromkeys([*(need.call_id for need in needs), *table_keys]))

@@ -38,7 +38,7 @@ from epochfence.operations.archive_folder import (
     read_checkpoints,
     validate_age,
 )
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 
@@ -96,7 +96,7 @@ class FileArchiver:
     def plan(self, now_ms: int) -> ArchiveResult:
         """Estimate what `run` would archive, without writing anything."""
         parameters, age_ms = self.read_parameters(), self._older_than_ms
-        if parameters is not None and parameters.retention_ms != UNTIL_ARCHIVED_MS:
+        if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, parameters.retention_ms)
         steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
         expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)

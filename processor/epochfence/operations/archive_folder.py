@@ -31,7 +31,7 @@ from epochfence.audit.export_reading import (
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
-from epochfence.protocol.admission import ARCHIVED_AFTER_MS
+from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.files import sync_to_disk
 from epochfence.system.locks import try_lock
@@ -66,7 +66,7 @@ class ArchiveResult:
 
 
 def validate_age(older_than_ms: int) -> None:
-    if older_than_ms < ARCHIVED_AFTER_MS:
+    if older_than_ms < MIN_ARCHIVE_AGE_MS:
         raise UsageError("--older-than is at least 1d, because clients rely on a memory of one day")
 
 

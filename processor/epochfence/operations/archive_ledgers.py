@@ -16,12 +16,12 @@ from epochfence.log import archive_marks
 from epochfence.log.interface import LogRecord
 from epochfence.protocol import ledgers
 from epochfence.protocol.events import ToolCall
-from epochfence.protocol.ledgers import LedgerAnswer
+from epochfence.protocol.ledgers import LedgerResponse
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import OutputDecoder
 
 _CARRYOVER_PREFIXES = tuple(
-    map(ledgers.key_in_table, (archive_marks.KEY_LEDGER_PREFIX, archive_marks.CONVERSATION_LEDGER_PREFIX))
+    map(ledgers.to_table_key, (archive_marks.KEY_LEDGER_PREFIX, archive_marks.CONVERSATION_LEDGER_PREFIX))
 )
 
 
@@ -34,13 +34,13 @@ class LedgerCarryover(NamedTuple):
 
     def build_request(self, now_ms: int) -> ToolCall:
         """Build the append request. `now_ms` must not be ahead of the brokers' time."""
-        return ledgers.request(
+        return ledgers.build_ledger_request(
             event_id=f"archive:{now_ms}",
             name=self.name,
             action=ledgers.APPEND,
             body=self.body,
             # Compare-and-set, so that this entry cannot hide one that was appended concurrently.
-            expect=ledgers.ledger_of(self.record).entries,
+            expect=ledgers.to_ledger_state(self.record).entry_count,
             # Restate the remaining lifetime: a table rebuilt from the cut sees no earlier request.
             keep_ms=min(max(0, (self.record.closed_at_ms or 0) - now_ms), ledgers.MAX_KEEP_MS),
             source="archive",
@@ -55,7 +55,7 @@ class BlockingLedgers:
         self._records = {
             record.call_id: record
             for record in records
-            if record.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.ledger_of(record).closed
+            if record.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.to_ledger_state(record).closed
         }
         self.carryovers: list[LedgerCarryover] = []
         self.mark_seqs: dict[str, int] = {}
@@ -72,23 +72,23 @@ class BlockingLedgers:
         for record, response, timestamp_ms in self._iter_entries(decisions, decoder):
             assert response.body is not None
             if archive_marks.is_archive_mark(response.name, response.body):
-                self.mark_seqs[record.call_id] = response.ledger.newest_seq
+                self.mark_seqs[record.call_id] = response.state.newest_seq
             if _parse_call_id(response.body) in retained_ids:
                 ledgers_in_use.add(record.call_id)
             # Only the ledger's newest entry can trigger a carryover.
-            if response.ledger.newest_seq != record.commit_seq:
+            if response.state.newest_seq != record.commit_seq:
                 continue
-            if (ledgers.PREFIX + response.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
+            if (ledgers.LEDGER_PREFIX + response.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
                 self.carryovers.append(LedgerCarryover(record, response.name, response.body))
             elif timestamp_ms < idle_since_ms and record.call_id not in ledgers_in_use:
                 self.carryovers.append(LedgerCarryover(record, response.name, archive_marks.ARCHIVE_MARK))
 
     def _iter_entries(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder
-    ) -> Iterator[tuple[CallRecord, LedgerAnswer, int]]:
+    ) -> Iterator[tuple[CallRecord, LedgerResponse, int]]:
         """Yield (ledger record, append response, timestamp) for each entry. Stop once every ledger is fully read."""
         pending = {
-            key.removeprefix(ledgers.key_in_table("")).encode(): ledger_record
+            key.removeprefix(ledgers.to_table_key("")).encode(): ledger_record
             for key, ledger_record in self._records.items()
         }
         for log_record in decisions if pending else ():
@@ -96,8 +96,8 @@ class BlockingLedgers:
             if record is None:
                 continue
             decision = decoder.decision(log_record.value)
-            response = ledgers.ledger_answer(decision)
-            if response is not None and response.body is not None and response.ledger.incarnation == record.incarnation:
+            response = ledgers.parse_ledger_response(decision)
+            if response is not None and response.body is not None and response.state.incarnation == record.incarnation:
                 yield record, response, log_record.timestamp_ms
             if decision.seq == record.commit_seq:
                 del pending[log_record.key or b""]

@@ -7,7 +7,7 @@ from epochfence.audit.search import parse_call_uuid
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.call_uuid import uuid_of
 
@@ -22,7 +22,7 @@ class CallNameMatcher:
         self._names_by_uuid: dict[str, set[str]] = defaultdict(set)
         for name in names:
             self._names_by_id[name].add(name)
-            self._names_by_id[undo_id(name)].add(name)
+            self._names_by_id[to_undo_id(name)].add(name)
             if uuid := parse_call_uuid(name):
                 self._names_by_uuid[uuid].add(name)
 

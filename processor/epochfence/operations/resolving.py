@@ -16,7 +16,7 @@ from epochfence.clients.operator import NothingToResolveError, Operator, Resolve
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome, Verdict
@@ -107,7 +107,7 @@ class Resolver:
         except (NothingToResolveError, NoSuchCallError) as error:
             # A successful call is rolled back by a separate undo call, which may be the one that was escalated.
             try:
-                return await self._resolve_call(undo_id(call_id))
+                return await self._resolve_call(to_undo_id(call_id))
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
 

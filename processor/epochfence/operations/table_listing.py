@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from epochfence.call_view.states import State, state_after_rollback, state_of_record
 from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
-from epochfence.protocol.conventions.relations import is_undo, undo_id
+from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
@@ -31,7 +31,7 @@ def get_outcome(record: CallRecord, undo_states: UndoStates | None) -> State:
     state = state_of_record(record)
     if not undo_states or state not in (State.DONE, State.KEPT):
         return state
-    undo_state = undo_states.get(undo_id(record.call_id), State.FAILED)
+    undo_state = undo_states.get(to_undo_id(record.call_id), State.FAILED)
     if undo_state is State.FAILED:
         return state
     return state_after_rollback(undo_state)
@@ -82,7 +82,7 @@ class TableListing:
         call = read_call(self._settings, self._address, call_id, notify=self._notify)
         if call is None or state_of_record(call.record) not in (State.DONE, State.KEPT):
             return call, {}
-        undo = read_call(self._settings, self._address, undo_id(call_id), notify=self._notify)
+        undo = read_call(self._settings, self._address, to_undo_id(call_id), notify=self._notify)
         return call, {} if undo is None else {undo.record.call_id: state_of_record(undo.record)}
 
     def _read(self, predicate: Callable[[CallRecord], bool] | None) -> Iterator[TablePartition]:

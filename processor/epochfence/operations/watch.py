@@ -20,7 +20,7 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
 from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatcher
 from epochfence.operations.watch_webhooks import AlertSubject, NotTakenError, Receiver
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories import Story
 from epochfence.system.backoff import backoff
 from epochfence.system.files import replace_file
@@ -165,7 +165,9 @@ class AlertDispatcher:
 
     def _mark_for_recheck(self, call_id: str) -> None:
         """Handle a new decision on a call or its undo, which may have closed the call."""
-        self._still_open -= {alert for alert in self._still_open if call_id in (alert.call_id, undo_id(alert.call_id))}
+        self._still_open -= {
+            alert for alert in self._still_open if call_id in (alert.call_id, to_undo_id(alert.call_id))
+        }
 
     def _refresh_closed(self, active: Mapping[_AlertId, AlertSubject]) -> None:
         """Find out which alerted calls that are no longer escalated have been closed."""

@@ -12,7 +12,7 @@ from mypy_extensions import mypyc_attr
 
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.values import reduced
+from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import (
     RULES_VERSION,
     Action,
@@ -74,7 +74,7 @@ class Dispatch:
         self.attempt = attempt
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 class InputPosition(NamedTuple):
@@ -92,15 +92,15 @@ class Chain(NamedTuple):
     inputs: bytes
 
 
-_UNDER_RULES: Final = " under rules "
+_RULES_VERSION_SEPARATOR: Final = " under rules "
 
 
-def stated_topic_id(topic_id: str, rules_version: int) -> str:
+def versioned_topic_id(topic_id: str, rules_version: int) -> str:
     """Return the id of the `decisions` topic as stored in a checkpoint, with the rules version appended.
 
     This locks out 0.1.0 processors. They ignore `rules_version`, but refuse a partition whose topic id has changed.
     """
-    return topic_id if rules_version == 1 else f"{topic_id}{_UNDER_RULES}{rules_version}"
+    return topic_id if rules_version == 1 else f"{topic_id}{_RULES_VERSION_SEPARATOR}{rules_version}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class Checkpoint:
     def topic_ids(self, decisions_topic: str) -> dict[str, str]:
         """Return the ids of the input topics and the decisions topic, by name."""
         ids = {position.topic: position.topic_id for position in self.inputs}
-        return {**ids, decisions_topic: self.decisions_topic_id.partition(_UNDER_RULES)[0]}
+        return {**ids, decisions_topic: self.decisions_topic_id.partition(_RULES_VERSION_SEPARATOR)[0]}
 
 
 @mypyc_attr(acyclic=True)
@@ -217,7 +217,7 @@ class Decision:
         self.checkpoint = checkpoint
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
     @property
     def is_question(self) -> bool:
@@ -251,10 +251,10 @@ EVENT_TYPES: Final = {
     Compensation: EventType.COMPENSATION,
 }
 
-Claims = tuple[EventType, int | None, Outcome | None, Cause | None, str | None]
+EventFields = tuple[EventType, int | None, Outcome | None, Cause | None, str | None]
 
 
-def _claims(event: Event) -> Claims:
+def _extract_event_fields(event: Event) -> EventFields:
     """Return `(event type, epoch, outcome, cause, execution_id)`, with None for fields that the event lacks."""
     if type(event) is ToolCall:
         return EventType.TOOL_CALL, None, None, None, None
@@ -263,10 +263,10 @@ def _claims(event: Event) -> Claims:
     return EVENT_TYPES[type(event)], event.epoch, event.outcome, None, event.execution_id
 
 
-def about_record(
-    after: CallRecord,
+def build_decision(
+    record: CallRecord,
     event: Event,
-    at: Input,
+    origin: Input,
     verdict: Verdict,
     reason: Reason,
     dispatch: Dispatch | None,
@@ -274,43 +274,43 @@ def about_record(
     rules_version: int = RULES_VERSION,
 ) -> Decision:
     """Build the decision for an event, from the call's record after the event was applied."""
-    kind, epoch, outcome, cause, execution_id = _claims(event)
+    event_type, epoch, outcome, cause, execution_id = _extract_event_fields(event)
     payload = event.payload if verdict is Verdict.COMMIT and type(event) is Result else None
     return Decision(
-        after.seq,
-        after.call_id,
-        after.call_seq,
+        record.seq,
+        record.call_id,
+        record.call_seq,
         verdict,
         reason,
-        kind,
+        event_type,
         epoch,
         outcome,
         cause,
         execution_id,
-        at,
-        after.incarnation,
-        after.live_epoch,
-        after.status,
-        after.committed_epoch,
-        after.committed_by,
-        after.committed_outcome,
-        after.commit_seq,
-        after.unsettled,
+        origin,
+        record.incarnation,
+        record.live_epoch,
+        record.status,
+        record.committed_epoch,
+        record.committed_by,
+        record.committed_outcome,
+        record.commit_seq,
+        record.unsettled,
         orphaned_effect,
         payload,
         dispatch,
         rules_version,
-        after.tool,
+        record.tool,
     )
 
 
-_NO_CLAIMS: Final[Claims] = (EventType.NONE, None, None, None, None)
+_NO_EVENT_FIELDS: Final[EventFields] = (EventType.NONE, None, None, None, None)
 
 
-def about_no_record(
+def build_stateless_rejection(
     event: Event | None,
     call_id: str,
-    at: Input,
+    origin: Input,
     seq: int,
     reason: Reason,
     orphaned_effect: bool,
@@ -320,19 +320,21 @@ def about_no_record(
 
     `event` is None if the input could not be decoded.
     """
-    kind, epoch, outcome, cause, execution_id = _NO_CLAIMS if event is None else _claims(event)
+    event_type, epoch, outcome, cause, execution_id = (
+        _NO_EVENT_FIELDS if event is None else _extract_event_fields(event)
+    )
     return Decision(
         seq,
         call_id,
         0,
         Verdict.REJECT,
         reason,
-        kind,
+        event_type,
         epoch,
         outcome,
         cause,
         execution_id,
-        at,
+        origin,
         None,
         0,
         None,

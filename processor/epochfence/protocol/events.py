@@ -13,7 +13,7 @@ from typing import Final, final
 
 from mypy_extensions import mypyc_attr
 
-from epochfence.protocol.values import reduced
+from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 
 MAX_CALL_ID_BYTES: Final = 256
@@ -45,7 +45,7 @@ class Input:
         self.event_id = event_id
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 @final
@@ -99,7 +99,7 @@ class ToolCall:
         self.labels = {} if labels is None else labels
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 @final
@@ -135,7 +135,7 @@ class Timeout:
         self.occurred_at_ms = occurred_at_ms
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 @final
@@ -177,7 +177,7 @@ class Result:
         self.occurred_at_ms = occurred_at_ms
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 @final
@@ -219,7 +219,7 @@ class Compensation:
         self.occurred_at_ms = occurred_at_ms
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
 
 Event = ToolCall | Timeout | Result | Compensation

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from epochfence.protocol.decisions import Decision, Dispatch, about_no_record, about_record
+from epochfence.protocol.decisions import Decision, Dispatch, build_decision, build_stateless_rejection
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import (
-    REMEMBERED_ORPHANS,
+    MAX_REMEMBERED_ORPHANS,
     CallRecord,
     RememberedOrphan,
     body_digest,
@@ -30,7 +30,7 @@ from epochfence.protocol.records import (
     cancelled,
     copy_record,
     digest,
-    lost_arguments,
+    has_dropped_arguments,
     opened,
 )
 from epochfence.protocol.vocabulary import (
@@ -50,23 +50,23 @@ from epochfence.protocol.vocabulary import (
 Ruling = tuple[Verdict, Reason, Dispatch | None]
 # Legacy alias (releases up to 0.2.0).
 Answer = Ruling
-Act = Callable[[CallRecord, Event, Input, int], Ruling]
+RowAction = Callable[[CallRecord, Event, Input, int], Ruling]
 """Called with `(record, event, origin, max_body_bytes)`. Modifies the record in place."""
 
 
-class Orphan(Enum):
+class OrphanHandling(Enum):
     """What a row does with an orphan: nothing, flag the decision only, or run `_handle_orphan`.
 
     The values appear in the generated documentation.
     """
 
-    NO = ""
+    IGNORE = ""
     FLAG = "*flag*"
-    ORPHAN = "*orphan?*"
+    HANDLE = "*orphan?*"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Row:
+class TransitionRow:
     """One transition. `event`, `record` and `effect` are text for the generated documentation.
 
     A row without an `action` rejects the event, except rows 1 and 5, for which `fold` creates the record.
@@ -78,260 +78,260 @@ class Row:
     verdict: Verdict
     reason: Reason
     effect: str = ""
-    orphan: Orphan = Orphan.NO
-    act: Act | None = None
+    orphan: OrphanHandling = OrphanHandling.IGNORE
+    action: RowAction | None = None
 
 
 # ---- Row actions -----------------------------------------------------------------------------------------------------
 
 
-def _raise(after: CallRecord, kind: Kind, at: Input) -> Dispatch:
+def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
     """Start the next epoch and return its dispatch. The table calls this *Raise(kind)*."""
-    after.live_epoch += 1
-    after.live_since_ms = at.timestamp_ms
-    after.kind = kind
-    after.closed_at_ms = None
+    record.live_epoch += 1
+    record.live_since_ms = origin.timestamp_ms
+    record.kind = kind
+    record.closed_at_ms = None
     if kind is Kind.CALL:
-        return _dispatch_call(after)
-    if after.status is not Status.COMMITTED:
-        after.status = Status.COMPENSATING
-    if after.key_first_epoch is None or (
-        after.orphan_epoch is not None and after.orphan_epoch >= after.key_first_epoch
+        return _dispatch_call(record)
+    if record.status is not Status.COMMITTED:
+        record.status = Status.COMPENSATING
+    if record.key_first_epoch is None or (
+        record.orphan_epoch is not None and record.orphan_epoch >= record.key_first_epoch
     ):
         # This is the first compensation, or an orphan arrived after the current idempotency key was sent. Its effect
         # may be newer than that undo, so use a new key that the compensator will not deduplicate.
-        after.key_number += 1
-        after.key_first_epoch = after.live_epoch
-        after.first_ok_execution = None
-    after.compensations_sent += 1
+        record.key_number += 1
+        record.key_first_epoch = record.live_epoch
+        record.first_ok_execution = None
+    record.compensations_sent += 1
     return Dispatch(
         Action.COMPENSATE,
-        after.tool,
-        after.arguments,
-        after.live_epoch,
-        _incarnation(after),
+        record.tool,
+        record.arguments,
+        record.live_epoch,
+        _require_incarnation(record),
         None,
-        after.compensation_key,
-        after.effective_key,
-        after.evidence,
-        after.timeout_ms,
-        after.compensations_sent,
+        record.compensation_key,
+        record.effective_key,
+        record.evidence,
+        record.timeout_ms,
+        record.compensations_sent,
     )
 
 
-def _dispatch_call(after: CallRecord) -> Dispatch:
-    after.calls_sent += 1
+def _dispatch_call(record: CallRecord) -> Dispatch:
+    record.calls_sent += 1
     return Dispatch(
         Action.CALL,
-        after.tool,
-        after.arguments,
-        after.live_epoch,
-        _incarnation(after),
-        after.runner,
-        after.effective_key,
+        record.tool,
+        record.arguments,
+        record.live_epoch,
+        _require_incarnation(record),
+        record.runner,
+        record.effective_key,
         None,
         None,
-        after.timeout_ms,
-        after.calls_sent,
+        record.timeout_ms,
+        record.calls_sent,
     )
 
 
-def _incarnation(record: CallRecord) -> int:
+def _require_incarnation(record: CallRecord) -> int:
     assert record.incarnation is not None, "only a call that was opened is dispatched"
     return record.incarnation
 
 
-def _commit(after: CallRecord, by: CommittedBy, outcome: Outcome) -> None:
-    after.status = Status.COMMITTED
-    after.committed_epoch = after.live_epoch
-    after.committed_by = by
-    after.committed_outcome = outcome
-    after.commit_seq = after.seq
+def _commit(record: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> None:
+    record.status = Status.COMMITTED
+    record.committed_epoch = record.live_epoch
+    record.committed_by = committed_by
+    record.committed_outcome = outcome
+    record.commit_seq = record.seq
 
 
-def _settle_orphans(after: CallRecord) -> None:
+def _settle_orphans(record: CallRecord) -> None:
     """Clear `unsettled` if the accepted compensation started after the newest orphan arrived."""
-    if after.orphan_epoch is None or after.live_epoch > after.orphan_epoch:
-        after.unsettled = False
+    if record.orphan_epoch is None or record.live_epoch > record.orphan_epoch:
+        record.unsettled = False
 
 
-def _reject_ill_formed(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    return Verdict.REJECT, ill_formed(event, max_body_bytes) or Reason.MALFORMED, None
+def _reject_ill_formed(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    return Verdict.REJECT, check_well_formed(event, max_body_bytes) or Reason.MALFORMED, None
 
 
-def _raise_compensation(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    return Verdict.FENCE, Reason.NONE, _raise(after, Kind.COMPENSATION, at)
+def _start_compensation(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    return Verdict.FENCE, Reason.NONE, _start_epoch(record, Kind.COMPENSATION, origin)
 
 
-def _raise_call(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    return Verdict.FENCE, Reason.NONE, _raise(after, Kind.CALL, at)
+def _replay_call(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    return Verdict.FENCE, Reason.NONE, _start_epoch(record, Kind.CALL, origin)
 
 
-def _escalate(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    if after.status is not Status.COMMITTED:
-        after.status = Status.ESCALATED
+def _escalate(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    if record.status is not Status.COMMITTED:
+        record.status = Status.ESCALATED
     return Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED, None
 
 
-def _raise_for_possible_effect(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
+def _fence_unknown_outcome(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
     assert type(event) is Result
     if event.outcome is Outcome.UNKNOWN:
-        _note_evidence(after, event, max_body_bytes)
-    kind = Kind.CALL if _may_replay(after, Cause.DEADLINE) else Kind.COMPENSATION
-    return Verdict.FENCE, Reason.OUTCOME_UNKNOWN, _raise(after, kind, at)
+        _record_evidence(record, event, max_body_bytes)
+    kind = Kind.CALL if _can_replay(record, Cause.DEADLINE) else Kind.COMPENSATION
+    return Verdict.FENCE, Reason.OUTCOME_UNKNOWN, _start_epoch(record, kind, origin)
 
 
-def _commit_result(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
+def _commit_result(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
     assert type(event) is Result
-    _commit(after, CommittedBy.RESULT, event.outcome)
-    after.content_digest = body_digest(event.payload)
+    _commit(record, CommittedBy.RESULT, event.outcome)
+    record.content_digest = body_digest(event.payload)
     return Verdict.COMMIT, Reason.NONE, None
 
 
-def _commit_compensation(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    _commit(after, CommittedBy.COMPENSATION, Outcome.OK)
-    _settle_orphans(after)
+def _commit_compensation(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    _commit(record, CommittedBy.COMPENSATION, Outcome.OK)
+    _settle_orphans(record)
     return Verdict.COMMIT, Reason.NONE, None
 
 
-def _settle(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    after.settled_epoch = after.live_epoch
-    _settle_orphans(after)
+def _settle(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    record.settled_epoch = record.live_epoch
+    _settle_orphans(record)
     return Verdict.SETTLE, Reason.NONE, None
 
 
-def _retry_compensation(after: CallRecord, event: Event, at: Input, max_body_bytes: int) -> Ruling:
-    if after.live_epoch >= after.max_epochs:
-        return _escalate(after, event, at, max_body_bytes)
-    return Verdict.FENCE, Reason.COMPENSATION_FAILED, _raise(after, Kind.COMPENSATION, at)
+def _retry_compensation(record: CallRecord, event: Event, origin: Input, max_body_bytes: int) -> Ruling:
+    if record.live_epoch >= record.max_epochs:
+        return _escalate(record, event, origin, max_body_bytes)
+    return Verdict.FENCE, Reason.COMPENSATION_FAILED, _start_epoch(record, Kind.COMPENSATION, origin)
 
 
 # ---- Transition table ------------------------------------------------------------------------------------------------
 
 _V, _R = Verdict, Reason
-_NONE: Final = "none"
+_NO_RECORD: Final = "none"
 
 # fmt: off
-R1: Final = Row(1, "ToolCall", _NONE, _V.OPEN, _R.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
-R2: Final = Row(2, "ToolCall", "CANCELLED", _V.REJECT, _R.FENCED_BEFORE_OPEN)
-R3: Final = Row(3, "ToolCall", "any, same tool, arguments and idempotency_key", _V.REJECT, _R.DUPLICATE,
+R1_OPEN: Final = TransitionRow(1, "ToolCall", _NO_RECORD, _V.OPEN, _R.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
+R2_OPEN_CANCELLED: Final = TransitionRow(2, "ToolCall", "CANCELLED", _V.REJECT, _R.FENCED_BEFORE_OPEN)
+R3_DUPLICATE_CALL: Final = TransitionRow(3, "ToolCall", "any, same tool, arguments and idempotency_key", _V.REJECT, _R.DUPLICATE,
                 "the decision states how the call stands")
-R4: Final = Row(4, "ToolCall", "any", _V.REJECT, _R.CONFLICT)
-R5: Final = Row(5, "Timeout, epoch 1, no incarnation", _NONE, _V.FENCE, _R.FENCED_BEFORE_OPEN,
+R4_CONFLICTING_CALL: Final = TransitionRow(4, "ToolCall", "any", _V.REJECT, _R.CONFLICT)
+R5_CANCEL_UNOPENED: Final = TransitionRow(5, "Timeout, epoch 1, no incarnation", _NO_RECORD, _V.FENCE, _R.FENCED_BEFORE_OPEN,
                 "live 2 (COMPENSATION), CANCELLED; no dispatch, because nothing was sent")
-R6: Final = Row(6, "ill-formed", _NONE, _V.REJECT, _R.MALFORMED, "", Orphan.FLAG, _reject_ill_formed)
-R7: Final = Row(7, "any", _NONE, _V.REJECT, _R.UNKNOWN_CALL, "", Orphan.FLAG)
-R8: Final = Row(8, "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any", _V.REJECT,
-                _R.WRONG_INCARNATION, "", Orphan.FLAG)
-R9: Final = Row(9, "ill-formed", "any", _V.REJECT, _R.MALFORMED, "", Orphan.ORPHAN, _reject_ill_formed)
-R10: Final = Row(10, "any", "epoch > live", _V.REJECT, _R.FUTURE_EPOCH, "", Orphan.ORPHAN)
-R11: Final = Row(11, "any", "epoch < live", _V.REJECT, _R.STALE_EPOCH, "", Orphan.ORPHAN)
-R12: Final = Row(12, "Timeout", "CANCELLED", _V.REJECT, _R.CLOSED)
-R13: Final = Row(13, "Timeout, cause OPERATOR", "ESCALATED, unsettled, or with a reported effect", _V.FENCE, _R.NONE,
-                 "Raise(COMPENSATION), even beyond max_epochs", Orphan.NO, _raise_compensation)
-R14: Final = Row(14, "Timeout", "COMMITTED, no clean-up in flight", _V.REJECT, _R.ALREADY_COMMITTED,
+R6_ILL_FORMED_UNKNOWN: Final = TransitionRow(6, "ill-formed", _NO_RECORD, _V.REJECT, _R.MALFORMED, "", OrphanHandling.FLAG, _reject_ill_formed)
+R7_UNKNOWN_CALL: Final = TransitionRow(7, "any", _NO_RECORD, _V.REJECT, _R.UNKNOWN_CALL, "", OrphanHandling.FLAG)
+R8_WRONG_INCARNATION: Final = TransitionRow(8, "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any", _V.REJECT,
+                _R.WRONG_INCARNATION, "", OrphanHandling.FLAG)
+R9_ILL_FORMED: Final = TransitionRow(9, "ill-formed", "any", _V.REJECT, _R.MALFORMED, "", OrphanHandling.HANDLE, _reject_ill_formed)
+R10_FUTURE_EPOCH: Final = TransitionRow(10, "any", "epoch > live", _V.REJECT, _R.FUTURE_EPOCH, "", OrphanHandling.HANDLE)
+R11_STALE_EPOCH: Final = TransitionRow(11, "any", "epoch < live", _V.REJECT, _R.STALE_EPOCH, "", OrphanHandling.HANDLE)
+R12_ALREADY_CANCELLED: Final = TransitionRow(12, "Timeout", "CANCELLED", _V.REJECT, _R.CLOSED)
+R13_OPERATOR_RETRY: Final = TransitionRow(13, "Timeout, cause OPERATOR", "ESCALATED, unsettled, or with a reported effect", _V.FENCE, _R.NONE,
+                 "Raise(COMPENSATION), even beyond max_epochs", OrphanHandling.IGNORE, _start_compensation)
+R14_ALREADY_COMMITTED: Final = TransitionRow(14, "Timeout", "COMMITTED, no clean-up in flight", _V.REJECT, _R.ALREADY_COMMITTED,
                  "the epoch is **not** raised")
-R15: Final = Row(15, "Timeout", "live = max_epochs or more", _V.ESCALATE, _R.EPOCHS_EXHAUSTED,
-                 "ESCALATED; a COMMITTED call stays COMMITTED", Orphan.NO, _escalate)
-R16: Final = Row(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs", _V.FENCE,
-                 _R.NONE, "Raise(CALL)", Orphan.NO, _raise_call)
-R17: Final = Row(17, "Timeout", "any", _V.FENCE, _R.NONE, "Raise(COMPENSATION)", Orphan.NO, _raise_compensation)
-R18: Final = Row(18, "Result", "live epoch is a COMPENSATION", _V.REJECT, _R.WRONG_SPEAKER, "", Orphan.ORPHAN)
-R19: Final = Row(19, "Compensation", "live epoch is a CALL", _V.REJECT, _R.WRONG_SPEAKER)
-R20: Final = Row(20, "Result", "COMMITTED, same outcome and payload", _V.REJECT, _R.DUPLICATE)
-R21: Final = Row(21, "Result", "COMMITTED", _V.REJECT, _R.CONFLICT, "", Orphan.ORPHAN)
-R22: Final = Row(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record", "INFLIGHT", _V.FENCE,
-                 _R.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible", Orphan.NO,
-                 _raise_for_possible_effect)
-R23: Final = Row(23, "Result SUCCESS or FAILURE", "INFLIGHT", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
-                 Orphan.NO, _commit_result)
-R24: Final = Row(24, "Compensation", "the live epoch is done", _V.REJECT, _R.DUPLICATE)
-R25: Final = Row(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
-                 Orphan.NO, _commit_compensation)
-R26: Final = Row(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", Orphan.NO,
+R15_ESCALATE: Final = TransitionRow(15, "Timeout", "live = max_epochs or more", _V.ESCALATE, _R.EPOCHS_EXHAUSTED,
+                 "ESCALATED; a COMMITTED call stays COMMITTED", OrphanHandling.IGNORE, _escalate)
+R16_REPLAY: Final = TransitionRow(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs", _V.FENCE,
+                 _R.NONE, "Raise(CALL)", OrphanHandling.IGNORE, _replay_call)
+R17_COMPENSATE: Final = TransitionRow(17, "Timeout", "any", _V.FENCE, _R.NONE, "Raise(COMPENSATION)", OrphanHandling.IGNORE, _start_compensation)
+R18_UNEXPECTED_RESULT: Final = TransitionRow(18, "Result", "live epoch is a COMPENSATION", _V.REJECT, _R.WRONG_SPEAKER, "", OrphanHandling.HANDLE)
+R19_UNEXPECTED_UNDO: Final = TransitionRow(19, "Compensation", "live epoch is a CALL", _V.REJECT, _R.WRONG_SPEAKER)
+R20_DUPLICATE_RESULT: Final = TransitionRow(20, "Result", "COMMITTED, same outcome and payload", _V.REJECT, _R.DUPLICATE)
+R21_CONFLICTING_RESULT: Final = TransitionRow(21, "Result", "COMMITTED", _V.REJECT, _R.CONFLICT, "", OrphanHandling.HANDLE)
+R22_OUTCOME_UNKNOWN: Final = TransitionRow(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record", "INFLIGHT", _V.FENCE,
+                 _R.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible", OrphanHandling.IGNORE,
+                 _fence_unknown_outcome)
+R23_COMMIT_RESULT: Final = TransitionRow(23, "Result SUCCESS or FAILURE", "INFLIGHT", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
+                 OrphanHandling.IGNORE, _commit_result)
+R24_DUPLICATE_UNDO: Final = TransitionRow(24, "Compensation", "the live epoch is done", _V.REJECT, _R.DUPLICATE)
+R25_COMMIT_UNDO: Final = TransitionRow(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
+                 OrphanHandling.IGNORE, _commit_compensation)
+R26_SETTLE: Final = TransitionRow(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", OrphanHandling.IGNORE,
                  _settle)
-R27: Final = Row(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
-                 "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", Orphan.NO, _retry_compensation)
+R27_RETRY_UNDO: Final = TransitionRow(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
+                 "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", OrphanHandling.IGNORE, _retry_compensation)
 # fmt: on
 
 # fmt: off
 ROWS: Final = (
-    R1, R2, R3, R4, R5, R6, R7, R8, R9, R10, R11, R12, R13, R14,
-    R15, R16, R17, R18, R19, R20, R21, R22, R23, R24, R25, R26, R27,
+    R1_OPEN, R2_OPEN_CANCELLED, R3_DUPLICATE_CALL, R4_CONFLICTING_CALL, R5_CANCEL_UNOPENED, R6_ILL_FORMED_UNKNOWN, R7_UNKNOWN_CALL, R8_WRONG_INCARNATION, R9_ILL_FORMED, R10_FUTURE_EPOCH, R11_STALE_EPOCH, R12_ALREADY_CANCELLED, R13_OPERATOR_RETRY, R14_ALREADY_COMMITTED,
+    R15_ESCALATE, R16_REPLAY, R17_COMPENSATE, R18_UNEXPECTED_RESULT, R19_UNEXPECTED_UNDO, R20_DUPLICATE_RESULT, R21_CONFLICTING_RESULT, R22_OUTCOME_UNKNOWN, R23_COMMIT_RESULT, R24_DUPLICATE_UNDO, R25_COMMIT_UNDO, R26_SETTLE, R27_RETRY_UNDO,
 )
 # fmt: on
 """In order of precedence: the first matching row applies."""
 
 
-def first_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> Row:
+def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> TransitionRow:
     """Return the first matching row. The conditions follow the table's order."""
     if type(event) is ToolCall:
         if record is None:
-            return R1
+            return R1_OPEN
         if record.status is Status.CANCELLED:
-            return R2
-        same = record.call_digest == call_digest(event.tool, event.arguments, event.idempotency_key)
-        return R3 if same else R4
+            return R2_OPEN_CANCELLED
+        is_duplicate = record.call_digest == call_digest(event.tool, event.arguments, event.idempotency_key)
+        return R3_DUPLICATE_CALL if is_duplicate else R4_CONFLICTING_CALL
     if record is None:
         if type(event) is Timeout and event.epoch == 1 and event.incarnation is None:
-            return R5
-        return R7 if ill_formed(event, max_body_bytes) is None else R6
+            return R5_CANCEL_UNOPENED
+        return R7_UNKNOWN_CALL if check_well_formed(event, max_body_bytes) is None else R6_ILL_FORMED_UNKNOWN
     # Only a Timeout may omit the incarnation, and it then applies to the current one.
     if event.incarnation != record.incarnation and not (type(event) is Timeout and event.incarnation is None):
-        return R8
-    if ill_formed(event, max_body_bytes) is not None:
-        return R9
+        return R8_WRONG_INCARNATION
+    if check_well_formed(event, max_body_bytes) is not None:
+        return R9_ILL_FORMED
     epoch = event.epoch
     assert epoch is not None, "an event without an epoch is ill-formed"
     # This is the fence: from here on, the event belongs to the live epoch.
     if epoch > record.live_epoch:
-        return R10
+        return R10_FUTURE_EPOCH
     if epoch < record.live_epoch:
-        return R11
+        return R11_STALE_EPOCH
     if type(event) is Timeout:
-        return _timeout_row(record, event)
+        return _match_timeout_row(record, event)
     if type(event) is Result:
-        return _result_row(record, event)
-    return _compensation_row(record, event)
+        return _match_result_row(record, event)
+    return _match_compensation_row(record, event)
 
 
-def _timeout_row(record: CallRecord, event: Timeout) -> Row:
+def _match_timeout_row(record: CallRecord, event: Timeout) -> TransitionRow:
     if record.status is Status.CANCELLED:
-        return R12
+        return R12_ALREADY_CANCELLED
     if event.cause is Cause.OPERATOR and record.may_stand:
-        return R13
+        return R13_OPERATOR_RETRY
     if record.status is Status.COMMITTED and record.live_epoch_is_done:
-        return R14
+        return R14_ALREADY_COMMITTED
     if record.live_epoch >= record.max_epochs:
-        return R15
-    return R16 if _may_replay(record, event.cause) else R17
+        return R15_ESCALATE
+    return R16_REPLAY if _can_replay(record, event.cause) else R17_COMPENSATE
 
 
-def _result_row(record: CallRecord, event: Result) -> Row:
+def _match_result_row(record: CallRecord, event: Result) -> TransitionRow:
     if record.kind is Kind.COMPENSATION:
-        return R18
+        return R18_UNEXPECTED_RESULT
     if record.status is Status.COMMITTED:
-        same = event.outcome is record.committed_outcome and body_digest(event.payload) == record.content_digest
-        return R20 if same else R21
+        is_duplicate = event.outcome is record.committed_outcome and body_digest(event.payload) == record.content_digest
+        return R20_DUPLICATE_RESULT if is_duplicate else R21_CONFLICTING_RESULT
     if event.outcome is Outcome.UNKNOWN:
-        return R22
+        return R22_OUTCOME_UNKNOWN
     # A FAILURE does not rule out an effect from an earlier epoch or from an orphan.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or record.suspected):
-        return R22
-    return R23
+        return R22_OUTCOME_UNKNOWN
+    return R23_COMMIT_RESULT
 
 
-def _compensation_row(record: CallRecord, event: Compensation) -> Row:
+def _match_compensation_row(record: CallRecord, event: Compensation) -> TransitionRow:
     if record.kind is Kind.CALL:
-        return R19
+        return R19_UNEXPECTED_UNDO
     if record.live_epoch_is_done:
-        return R24
+        return R24_DUPLICATE_UNDO
     if event.outcome is Outcome.OK:
-        return R26 if record.status is Status.COMMITTED else R25
-    return R27
+        return R26_SETTLE if record.status is Status.COMMITTED else R25_COMMIT_UNDO
+    return R27_RETRY_UNDO
 
 
-def ill_formed(event: Event, max_body_bytes: int) -> Reason | None:
+def check_well_formed(event: Event, max_body_bytes: int) -> Reason | None:
     """Return MALFORMED or OVERSIZED for an invalid event, otherwise None. ToolCalls were checked at admission."""
     if type(event) is ToolCall:
         return None
@@ -346,7 +346,7 @@ def ill_formed(event: Event, max_body_bytes: int) -> Reason | None:
     return Reason.OVERSIZED if len(event.payload) > max_body_bytes else None
 
 
-def _may_replay(record: CallRecord, cause: Cause) -> bool:
+def _can_replay(record: CallRecord, cause: Cause) -> bool:
     """Return whether the tool may run again. One further epoch must remain for its compensation."""
     return (
         record.policy is Policy.REPLAY
@@ -359,61 +359,66 @@ def _may_replay(record: CallRecord, cause: Cause) -> bool:
 # ---- Orphans and double compensation ---------------------------------------------------------------------------------
 
 
-def _tells_of_effect(event: Event) -> bool:
+def _may_have_effect(event: Event) -> bool:
     return type(event) is Result and (event.outcome is Outcome.SUCCESS or event.outcome is Outcome.UNKNOWN)
 
 
-def _note_evidence(after: CallRecord, event: Result, max_body_bytes: int) -> None:
+def _record_evidence(record: CallRecord, event: Result, max_body_bytes: int) -> None:
     """Save the payload for the compensator, unless it is oversized."""
     if event.payload is not None and len(event.payload) <= max_body_bytes:
-        after.evidence = event.payload
+        record.evidence = event.payload
 
 
-def _orphan(
-    after: CallRecord, event: Result, at: Input, max_body_bytes: int, rules_version: int
+def _handle_orphan(
+    record: CallRecord, event: Result, origin: Input, max_body_bytes: int, rules_version: int
 ) -> tuple[bool, Dispatch | None]:
     """Apply the call's orphan policy. Return `(whether to flag the decision, compensation to dispatch)`."""
-    if after.status is Status.COMMITTED and after.committed_outcome is Outcome.SUCCESS:
+    if record.status is Status.COMMITTED and record.committed_outcome is Outcome.SUCCESS:
         return False, None  # the call succeeded, so its effect is wanted
-    _note_evidence(after, event, max_body_bytes)
-    if after.status is Status.INFLIGHT:
-        after.suspected = True
+    _record_evidence(record, event, max_body_bytes)
+    if record.status is Status.INFLIGHT:
+        record.suspected = True
         return False, None
     orphan = RememberedOrphan(digest(event.execution_id), event.outcome)
-    if orphan in after.remembered_orphans:
+    if orphan in record.remembered_orphans:
         return False, None
-    after.remembered_orphans = (*after.remembered_orphans, orphan)[-REMEMBERED_ORPHANS:]
-    if after.orphans is not Orphans.COMPENSATE:
-        if rules_version >= 2 and after.status is Status.COMMITTED and not lost_arguments(after):
+    record.remembered_orphans = (*record.remembered_orphans, orphan)[-MAX_REMEMBERED_ORPHANS:]
+    if record.orphans is not Orphans.COMPENSATE:
+        if rules_version >= 2 and record.status is Status.COMMITTED and not has_dropped_arguments(record):
             # Restart the retention period, to give an operator time to request a compensation.
-            after.orphan_epoch = after.live_epoch
-            after.closed_at_ms = None
+            record.orphan_epoch = record.live_epoch
+            record.closed_at_ms = None
         return True, None
-    after.unsettled = True
-    after.orphan_epoch = after.live_epoch
-    after.closed_at_ms = None
-    if after.live_epoch < after.max_epochs:
-        return True, _raise(after, Kind.COMPENSATION, at)
-    if after.status is not Status.COMMITTED:
-        after.status = Status.ESCALATED
+    record.unsettled = True
+    record.orphan_epoch = record.live_epoch
+    record.closed_at_ms = None
+    if record.live_epoch < record.max_epochs:
+        return True, _start_epoch(record, Kind.COMPENSATION, origin)
+    if record.status is not Status.COMMITTED:
+        record.status = Status.ESCALATED
     return True, None
 
 
-def _is_double_compensation(after: CallRecord, event: Compensation) -> bool:
+def _track_double_compensation(record: CallRecord, event: Compensation) -> bool:
     """Record the first OK under the current compensation key, and return True for an OK from another execution."""
-    epoch, first = event.epoch, after.key_first_epoch
-    if event.outcome is not Outcome.OK or epoch is None or first is None or not first <= epoch <= after.live_epoch:
+    epoch, first_epoch = event.epoch, record.key_first_epoch
+    if (
+        event.outcome is not Outcome.OK
+        or epoch is None
+        or first_epoch is None
+        or not first_epoch <= epoch <= record.live_epoch
+    ):
         return False
     execution = digest(event.execution_id)
-    if after.first_ok_execution is None:
-        after.first_ok_execution = execution
+    if record.first_ok_execution is None:
+        record.first_ok_execution = execution
         return False
-    return after.first_ok_execution != execution
+    return record.first_ok_execution != execution
 
 
-def _is_over(after: CallRecord, rules_version: int) -> bool:
+def _can_drop_arguments(record: CallRecord, rules_version: int) -> bool:
     """Return whether the call can have no further dispatch. Under rules version 1, that holds for any closed call."""
-    return after.closed if rules_version < 2 else after.committed_outcome is Outcome.SUCCESS
+    return record.closed if rules_version < 2 else record.committed_outcome is Outcome.SUCCESS
 
 
 # ---- Entry point -----------------------------------------------------------------------------------------------------
@@ -422,7 +427,7 @@ def _is_over(after: CallRecord, rules_version: int) -> bool:
 def fold(
     record: CallRecord | None,
     event: Event,
-    at: Input,
+    origin: Input,
     seq: int,
     max_body_bytes: int,
     rules_version: int = RULES_VERSION,
@@ -431,33 +436,48 @@ def fold(
 
     `origin` is the event's log position and broker timestamp. `seq` is the decision's sequence number in its partition.
     """
-    row = first_row(record, event, max_body_bytes)
-    if row is R1:
+    row = match_row(record, event, max_body_bytes)
+    if row is R1_OPEN:
         assert type(event) is ToolCall
-        after = opened(event, at, seq)
-        return after, about_record(after, event, at, _V.OPEN, _R.NONE, _dispatch_call(after), False, rules_version)
-    if row is R5:
-        after = cancelled(event, at, seq)
-        return after, about_record(after, event, at, _V.FENCE, _R.FENCED_BEFORE_OPEN, None, False, rules_version)
+        new_record = opened(event, origin, seq)
+        return new_record, build_decision(
+            new_record, event, origin, _V.OPEN, _R.NONE, _dispatch_call(new_record), False, rules_version
+        )
+    if row is R5_CANCEL_UNOPENED:
+        new_record = cancelled(event, origin, seq)
+        return new_record, build_decision(
+            new_record, event, origin, _V.FENCE, _R.FENCED_BEFORE_OPEN, None, False, rules_version
+        )
     if record is None:
-        reason = ill_formed(event, max_body_bytes) or row.reason
-        return None, about_no_record(event, event.call_id, at, seq, reason, _tells_of_effect(event), rules_version)
-    after = copy_record(record)
-    after.seq = seq
-    after.call_seq += 1
-    orphaned = False
-    if row.act is None:
+        reason = check_well_formed(event, max_body_bytes) or row.reason
+        return None, build_stateless_rejection(
+            event, event.call_id, origin, seq, reason, _may_have_effect(event), rules_version
+        )
+    new_record = copy_record(record)
+    new_record.seq = seq
+    new_record.call_seq += 1
+    is_orphaned = False
+    if row.action is None:
         verdict, reason, dispatch = _V.REJECT, row.reason, None
     else:
-        verdict, reason, dispatch = row.act(after, event, at, max_body_bytes)
-    if row.orphan is not Orphan.NO and _tells_of_effect(event):
+        verdict, reason, dispatch = row.action(new_record, event, origin, max_body_bytes)
+    if row.orphan is not OrphanHandling.IGNORE and _may_have_effect(event):
         assert type(event) is Result
-        if row.orphan is Orphan.FLAG:
-            orphaned = True
+        if row.orphan is OrphanHandling.FLAG:
+            is_orphaned = True
         else:
-            orphaned, dispatch = _orphan(after, event, at, max_body_bytes, rules_version)
-    elif type(event) is Compensation and row is not R8 and row is not R9 and _is_double_compensation(after, event):
+            is_orphaned, dispatch = _handle_orphan(new_record, event, origin, max_body_bytes, rules_version)
+    elif (
+        type(event) is Compensation
+        and row is not R8_WRONG_INCARNATION
+        and row is not R9_ILL_FORMED
+        and _track_double_compensation(new_record, event)
+    ):
         reason = Reason.DOUBLE_COMPENSATION
-    if after.arguments is not None and after.orphans is not Orphans.COMPENSATE and _is_over(after, rules_version):
-        after.arguments = None  # no later dispatch needs them
-    return after, about_record(after, event, at, verdict, reason, dispatch, orphaned, rules_version)
+    if (
+        new_record.arguments is not None
+        and new_record.orphans is not Orphans.COMPENSATE
+        and _can_drop_arguments(new_record, rules_version)
+    ):
+        new_record.arguments = None  # no later dispatch needs them
+    return new_record, build_decision(new_record, event, origin, verdict, reason, dispatch, is_orphaned, rules_version)

@@ -16,52 +16,52 @@ class InvariantError(Exception):
 
 def check_step(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> None:
     """Raise InvariantError if a call's transition or its decision violates the protocol."""
-    _refuse(_broken(before, after, decision), decision)
+    _raise_if_violated(_find_step_violation(before, after, decision), decision)
 
 
 def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
     """Raise InvariantError if a ledger's transition or its decision violates the protocol."""
-    _refuse(_broken_ledger(before, step), step.decision)
+    _raise_if_violated(_find_ledger_step_violation(before, step), step.decision)
 
 
-def _refuse(broken: str | None, decision: Decision) -> None:
-    if broken:
-        where = decision.input
+def _raise_if_violated(violation: str | None, decision: Decision) -> None:
+    if violation:
+        origin = decision.input
         raise InvariantError(
-            f"{broken} (call {decision.call_id!r}, seq {decision.seq}, {where.topic}[{where.partition}]@{where.offset})"
+            f"{violation} (call {decision.call_id!r}, seq {decision.seq}, {origin.topic}[{origin.partition}]@{origin.offset})"
         )
 
 
-def _broken_ledger(before: CallRecord | None, step: LedgerStep) -> str | None:
+def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
     decision = step.decision
     if decision.dispatch is not None or decision.status is not None or decision.call_seq:
         return "a decision about a ledger speaks of a call"
     if step.record is None:
         return None
-    return broken_ledger_change(before, step.record, decision.seq)
+    return find_ledger_violation(before, step.record, decision.seq)
 
 
-def broken_ledger_change(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
+def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
     """Check the change that decision `seq` made to a ledger.
 
     Ledgers reuse `CallRecord`: `live_epoch` is the entry count, `commit_seq` locates the newest entry, and
     `settled_epoch` is set once closed. The fields are read directly because `to_ledger_state` is too slow here.
     """
-    old_entries = 0 if before is None else before.live_epoch
+    old_entry_count = 0 if before is None else before.live_epoch
     old_newest_seq = 0 if before is None else before.commit_seq or 0
     was_closed = before is not None and before.settled_epoch is not None
     if after.incarnation is None or (before is not None and after.incarnation != before.incarnation):
         return "the incarnation of a ledger changed"
-    if was_closed and (after.live_epoch != old_entries or after.settled_epoch is None):
+    if was_closed and (after.live_epoch != old_entry_count or after.settled_epoch is None):
         return "a closed ledger changed"
-    has_same_entries = after.live_epoch == old_entries and (after.commit_seq or 0) == old_newest_seq
-    has_new_entry = after.live_epoch == old_entries + 1 and after.commit_seq == seq
+    has_same_entries = after.live_epoch == old_entry_count and (after.commit_seq or 0) == old_newest_seq
+    has_new_entry = after.live_epoch == old_entry_count + 1 and after.commit_seq == seq
     if not has_same_entries and not has_new_entry:
         return "the entries of a ledger changed, other than by a new entry in this decision"
     return None
 
 
-def _broken(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
+def _find_step_violation(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
     if after is None:
         if before is not None:
             return "a step removed a record"
@@ -72,13 +72,15 @@ def _broken(before: CallRecord | None, after: CallRecord | None, decision: Decis
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:
-        broken = broken_transition(before, after, decision.verdict, decision.dispatch is not None)
-        if broken:
-            return broken
-    return _broken_state(after, decision)
+        violation = find_transition_violation(before, after, decision.verdict, decision.dispatch is not None)
+        if violation:
+            return violation
+    return _find_decision_violation(after, decision)
 
 
-def broken_transition(before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool) -> str | None:
+def find_transition_violation(
+    before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool
+) -> str | None:
     if after.live_epoch < before.live_epoch:
         return "the live epoch fell"
     if after.live_epoch > before.live_epoch + 1:
@@ -96,33 +98,33 @@ def broken_transition(before: CallRecord, after: CallRecord, verdict: Verdict, h
         return "a COMMIT and the record's commit do not go together"
     if committed_now and after.committed_epoch != before.live_epoch:
         return "an epoch committed that was not live"
-    raised = after.live_epoch > before.live_epoch
-    if raised != has_dispatch:
+    has_new_epoch = after.live_epoch > before.live_epoch
+    if has_new_epoch != has_dispatch:
         return "an epoch was raised without a dispatch, or a dispatch without a fence"
     return None
 
 
-def broken_record(after: CallRecord) -> str | None:
-    if (after.committed_epoch is None) != (after.status is not Status.COMMITTED):
+def find_record_violation(record: CallRecord) -> str | None:
+    if (record.committed_epoch is None) != (record.status is not Status.COMMITTED):
         return "COMMITTED and a committed epoch do not go together"
-    if after.status is Status.INFLIGHT and (after.kind is not Kind.CALL or after.live_epoch >= after.max_epochs):
+    if record.status is Status.INFLIGHT and (record.kind is not Kind.CALL or record.live_epoch >= record.max_epochs):
         return "an INFLIGHT call has no epoch left for its compensation"
-    if after.status in (Status.COMPENSATING, Status.ESCALATED) and after.kind is not Kind.COMPENSATION:
+    if record.status in (Status.COMPENSATING, Status.ESCALATED) and record.kind is not Kind.COMPENSATION:
         return "a call is compensated in a CALL epoch"
     return None
 
 
-def _broken_state(after: CallRecord, decision: Decision) -> str | None:
+def _find_decision_violation(record: CallRecord, decision: Decision) -> str | None:
     dispatch = decision.dispatch
-    if decision.live_epoch != after.live_epoch or decision.status is not after.status:
+    if decision.live_epoch != record.live_epoch or decision.status is not record.status:
         return "the decision has another state than the record"
-    if broken := broken_record(after):
-        return broken
+    if violation := find_record_violation(record):
+        return violation
     if dispatch is None:
         return None
-    if (dispatch.epoch, dispatch.incarnation) != (after.live_epoch, after.incarnation):
+    if (dispatch.epoch, dispatch.incarnation) != (record.live_epoch, record.incarnation):
         return "a dispatch has another fence token than the live one"
-    if (dispatch.action is Action.CALL) != (after.kind is Kind.CALL):
+    if (dispatch.action is Action.CALL) != (record.kind is Kind.CALL):
         return "the action of a dispatch does not fit the kind of its epoch"
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return "a rejection without an orphan has a dispatch"

@@ -20,26 +20,26 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Decision, about_no_record
+from epochfence.protocol.decisions import Decision, build_stateless_rejection
 from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Input, ToolCall
 from epochfence.protocol.records import CallRecord, body_digest, cancelled, digest
 from epochfence.protocol.vocabulary import EventType, Kind, Orphans, Policy, Reason, Status, Verdict
 
-FIRST_RULES: Final = 3
+MIN_LEDGER_RULES_VERSION: Final = 3
 """Older rules reject ledger requests as MALFORMED."""
-PREFIX: Final = "~ledger/"
+LEDGER_PREFIX: Final = "~ledger/"
 """A request's call_id is this prefix followed by the ledger's name."""
-MAX_NAME_BYTES: Final = MAX_CALL_ID_BYTES - len(PREFIX)
+MAX_NAME_BYTES: Final = MAX_CALL_ID_BYTES - len(LEDGER_PREFIX)
 MAX_KEEP_MS: Final = 3650 * 24 * 3600 * 1000
 
 APPEND: Final = "append"
 HEAD: Final = "head"
 CLOSE: Final = "close"
 
-_HASHED: Final = "#sha256:"
-_KEY_START: Final = "\0"
-_COUNT_DIGITS: Final = 18
-_NO_TOOL: Final = "(a ledger, not a call)"
+_HASH_MARKER: Final = "#sha256:"
+_TABLE_KEY_PREFIX: Final = "\0"
+_MAX_COUNT_DIGITS: Final = 18
+_PLACEHOLDER_TOOL: Final = "(a ledger, not a call)"
 """Shown as the tool name by older versions of `epochfence table`."""
 
 
@@ -64,7 +64,7 @@ class LedgerVerdict(StrEnum):
 class LedgerState(NamedTuple):
     incarnation: int | None
     """The offset of the request that created the ledger, or None if it does not exist."""
-    entries: int
+    entry_count: int
     closed: bool
     newest_seq: int
     """The seq of the decision that holds the newest entry, or 0 if the ledger is empty."""
@@ -73,12 +73,12 @@ class LedgerState(NamedTuple):
 NO_LEDGER: Final = LedgerState(None, 0, False, 0)
 
 
-class LedgerAnswer(NamedTuple):
+class LedgerResponse(NamedTuple):
     """A parsed response. If the verdict is ENTERED, `body` is the new entry and `state.entry_count` its number."""
 
     name: str
-    said: LedgerVerdict
-    ledger: LedgerState
+    verdict: LedgerVerdict
+    state: LedgerState
     """The state after the request."""
     previous_seq: int
     """`newest_seq` before the request."""
@@ -90,17 +90,17 @@ class LedgerAnswer(NamedTuple):
 # ---- Requests --------------------------------------------------------------------------------------------------------
 
 
-def shortened_name(name: str) -> str:
+def shorten_ledger_name(name: str) -> str:
     """Fit a name into MAX_NAME_BYTES, truncating it and appending its hash if necessary."""
     encoded = name.encode(errors="surrogatepass")
     # A short name that looks hashed is hashed too, so that two names never share a ledger.
-    if len(encoded) <= MAX_NAME_BYTES and _HASHED not in name and "\0" not in name:
+    if len(encoded) <= MAX_NAME_BYTES and _HASH_MARKER not in name and "\0" not in name:
         return name
-    start = encoded[: MAX_NAME_BYTES - len(_HASHED) - 64].decode(errors="ignore").partition("\0")[0]
-    return f"{start}{_HASHED}{sha256(encoded).hexdigest()}"
+    prefix = encoded[: MAX_NAME_BYTES - len(_HASH_MARKER) - 64].decode(errors="ignore").partition("\0")[0]
+    return f"{prefix}{_HASH_MARKER}{sha256(encoded).hexdigest()}"
 
 
-def request(
+def build_ledger_request(
     event_id: str,
     name: str,
     action: str,
@@ -111,13 +111,13 @@ def request(
     now_ms: int,
 ) -> ToolCall:
     """Encode a request as a ToolCall. `action` is APPEND, HEAD or CLOSE."""
-    expected = "" if expect is None else str(expect)
+    expected_count = "" if expect is None else str(expect)
     return ToolCall(
         event_id,
-        PREFIX + name,
+        LEDGER_PREFIX + name,
         action,
         body,
-        expected,
+        expected_count,
         keep_ms,
         Policy.COMPENSATE,
         Orphans.REPORT,
@@ -128,25 +128,25 @@ def request(
     )
 
 
-def is_request(event: Event | None) -> bool:
+def is_ledger_request(event: Event | None) -> bool:
     """Return whether the event is a ledger request. A valid call never has `max_epochs` 0."""
-    if type(event) is not ToolCall or event.max_epochs != 0 or not event.call_id.startswith(PREFIX):
+    if type(event) is not ToolCall or event.max_epochs != 0 or not event.call_id.startswith(LEDGER_PREFIX):
         return False
-    return len(PREFIX) < len(event.call_id.encode()) <= MAX_CALL_ID_BYTES
+    return len(LEDGER_PREFIX) < len(event.call_id.encode()) <= MAX_CALL_ID_BYTES
 
 
-def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> LedgerVerdict | None:
-    expected, body = event.idempotency_key, event.arguments
+def _check_request(event: ToolCall, origin: Input, parameters: Parameters) -> LedgerVerdict | None:
+    expected_count, body = event.idempotency_key, event.arguments
     if event.tool == APPEND:
-        is_count = expected.isascii() and expected.isdecimal() and len(expected) <= _COUNT_DIGITS
-        is_formed = body is not None and (is_count or not expected)
+        is_count = expected_count.isascii() and expected_count.isdecimal() and len(expected_count) <= _MAX_COUNT_DIGITS
+        is_well_formed = body is not None and (is_count or not expected_count)
     else:
-        is_formed = event.tool in (HEAD, CLOSE) and body is None and not expected
-    if not is_formed or not 0 <= event.timeout_ms <= MAX_KEEP_MS:
+        is_well_formed = event.tool in (HEAD, CLOSE) and body is None and not expected_count
+    if not is_well_formed or not 0 <= event.timeout_ms <= MAX_KEEP_MS:
         return LedgerVerdict.MALFORMED
     if body is not None and len(body) > parameters.max_body_bytes:
         return LedgerVerdict.OVERSIZED
-    if at.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:
+    if origin.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:
         return LedgerVerdict.EXPIRED
     return None
 
@@ -154,37 +154,42 @@ def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> LedgerVerdic
 # ---- Stored state ----------------------------------------------------------------------------------------------------
 
 
-def key_in_table(call_id: str) -> str:
+def to_table_key(call_id: str) -> str:
     """Return the state table key for a request's call_id. It starts with NUL, which no valid call_id does."""
-    return _KEY_START + call_id
+    return _TABLE_KEY_PREFIX + call_id
 
 
 def is_ledger_key(key: str) -> bool:
-    return key.startswith(_KEY_START)
+    return key.startswith(_TABLE_KEY_PREFIX)
 
 
-def ledger_of(record: CallRecord | None) -> LedgerState:
+def to_ledger_state(record: CallRecord | None) -> LedgerState:
     if record is None:
         return NO_LEDGER
     return LedgerState(record.incarnation, record.live_epoch, record.settled_epoch is not None, record.commit_seq or 0)
 
 
-def _record(
-    before: CallRecord | None, ledger: LedgerState, newest: bytes | None, event: ToolCall, at: Input, seq: int
+def _build_record(
+    old_record: CallRecord | None,
+    ledger: LedgerState,
+    newest_digest: bytes | None,
+    event: ToolCall,
+    origin: Input,
+    seq: int,
 ) -> CallRecord:
     """Encode a ledger's state as a CallRecord. `Partition` updates `closed_at_ms` when the transaction ends."""
-    record = cancelled(event, at, seq)
-    record.call_id = key_in_table(event.call_id)
-    record.tool, record.kind, record.status = _NO_TOOL, Kind.UNRECOGNIZED, Status.UNRECOGNIZED
+    record = cancelled(event, origin, seq)
+    record.call_id = to_table_key(event.call_id)
+    record.tool, record.kind, record.status = _PLACEHOLDER_TOOL, Kind.UNRECOGNIZED, Status.UNRECOGNIZED
     record.incarnation = ledger.incarnation
-    record.live_epoch = ledger.entries
-    record.settled_epoch = ledger.entries if ledger.closed else None
+    record.live_epoch = ledger.entry_count
+    record.settled_epoch = ledger.entry_count if ledger.closed else None
     record.commit_seq = ledger.newest_seq or None
-    record.content_digest = newest
-    if before is not None:
-        record.call_seq = before.call_seq + 1
-        record.opened_at_ms = before.opened_at_ms
-        record.closed_at_ms = before.closed_at_ms
+    record.content_digest = newest_digest
+    if old_record is not None:
+        record.call_seq = old_record.call_seq + 1
+        record.opened_at_ms = old_record.opened_at_ms
+        record.closed_at_ms = old_record.closed_at_ms
     return record
 
 
@@ -199,82 +204,88 @@ class LedgerStep(NamedTuple):
 
 
 def fold_ledger(
-    before: CallRecord | None, event: ToolCall, at: Input, seq: int, parameters: Parameters, rules_version: int
+    old_record: CallRecord | None, event: ToolCall, origin: Input, seq: int, parameters: Parameters, rules_version: int
 ) -> LedgerStep:
     """Decide a ledger request without modifying `old_record`.
 
     If the result has a record, the caller must extend its retention by the request's `keep_ms` (`event.timeout_ms`).
     """
-    ledger = ledger_of(before)
-    newest = None if before is None else before.content_digest
-    identity = None if event.arguments is None else _identity(event)
-    said = _refusal(event, at, parameters) or _first_row(ledger, event, bool(event.event_id) and identity == newest)
-    incarnation = at.offset if ledger.incarnation is None else ledger.incarnation
-    after: LedgerState | None = None
-    if said is LedgerVerdict.ENTERED:
-        after, newest = LedgerState(incarnation, ledger.entries + 1, False, seq), identity
-    elif said is LedgerVerdict.CLOSED:
-        after = LedgerState(incarnation, ledger.entries, True, ledger.newest_seq)
-    elif said is LedgerVerdict.READ and before is not None and event.timeout_ms > 0:
+    ledger = to_ledger_state(old_record)
+    newest_digest = None if old_record is None else old_record.content_digest
+    request_digest = None if event.arguments is None else _hash_request(event)
+    verdict = _check_request(event, origin, parameters) or _choose_verdict(
+        ledger, event, bool(event.event_id) and request_digest == newest_digest
+    )
+    incarnation = origin.offset if ledger.incarnation is None else ledger.incarnation
+    new_state: LedgerState | None = None
+    if verdict is LedgerVerdict.ENTERED:
+        new_state, newest_digest = LedgerState(incarnation, ledger.entry_count + 1, False, seq), request_digest
+    elif verdict is LedgerVerdict.CLOSED:
+        new_state = LedgerState(incarnation, ledger.entry_count, True, ledger.newest_seq)
+    elif verdict is LedgerVerdict.READ and old_record is not None and event.timeout_ms > 0:
         # Unchanged, but returning a record makes the caller extend the retention.
-        after = ledger
-    decision = about_no_record(None, event.call_id, at, seq, Reason.NONE, False, rules_version)
+        new_state = ledger
+    decision = build_stateless_rejection(None, event.call_id, origin, seq, Reason.NONE, False, rules_version)
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
-    line = _line(said, ledger if after is None else after, ledger.newest_seq, parameters)
-    decision.payload = line + (event.arguments or b"") if said is LedgerVerdict.ENTERED else line
-    return LedgerStep(None if after is None else _record(before, after, newest, event, at, seq), decision)
+    header = _format_header(verdict, ledger if new_state is None else new_state, ledger.newest_seq, parameters)
+    decision.payload = header + (event.arguments or b"") if verdict is LedgerVerdict.ENTERED else header
+    return LedgerStep(
+        None if new_state is None else _build_record(old_record, new_state, newest_digest, event, origin, seq), decision
+    )
 
 
-def _first_row(ledger: LedgerState, event: ToolCall, made_the_newest: bool) -> LedgerVerdict:
+def _choose_verdict(ledger: LedgerState, event: ToolCall, is_duplicate: bool) -> LedgerVerdict:
     if event.tool == HEAD:
         return LedgerVerdict.READ
     if event.tool == CLOSE:
         return LedgerVerdict.CLOSED
-    if made_the_newest:
+    if is_duplicate:
         return LedgerVerdict.REPEATED
     if ledger.closed:
         return LedgerVerdict.TOO_LATE
-    if event.idempotency_key and int(event.idempotency_key) != ledger.entries:
+    if event.idempotency_key and int(event.idempotency_key) != ledger.entry_count:
         return LedgerVerdict.OTHER_COUNT
     return LedgerVerdict.ENTERED
 
 
-def _identity(event: ToolCall) -> bytes:
+def _hash_request(event: ToolCall) -> bytes:
     return sha256(digest(event.event_id) + body_digest(event.arguments)).digest()
 
 
 # ---- Responses -------------------------------------------------------------------------------------------------------
 
 
-def _line(said: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameters: Parameters) -> bytes:
+def _format_header(verdict: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameters: Parameters) -> bytes:
     incarnation = -1 if ledger.incarnation is None else ledger.incarnation
-    state = f"{incarnation} {ledger.entries} {'closed' if ledger.closed else 'open'}"
-    return f"{said.value} {state} {previous_seq} {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
+    state = f"{incarnation} {ledger.entry_count} {'closed' if ledger.closed else 'open'}"
+    return f"{verdict.value} {state} {previous_seq} {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
 
 
-def is_about_ledger(decision: Decision) -> bool:
+def is_ledger_decision(decision: Decision) -> bool:
     """Return whether the decision is for a ledger request, including one rejected by older rules."""
-    if decision.status is not None or not decision.call_id.startswith(PREFIX):
+    if decision.status is not None or not decision.call_id.startswith(LEDGER_PREFIX):
         return False
     if decision.event is EventType.UNRECOGNIZED:
         return True
-    return decision.rules_version < FIRST_RULES and decision.reason is Reason.MALFORMED
+    return decision.rules_version < MIN_LEDGER_RULES_VERSION and decision.reason is Reason.MALFORMED
 
 
-def ledger_answer(decision: Decision) -> LedgerAnswer | None:
+def parse_ledger_response(decision: Decision) -> LedgerResponse | None:
     """Parse the response in a decision, or return None if it has none."""
-    if decision.event is not EventType.UNRECOGNIZED or decision.payload is None or not is_about_ledger(decision):
+    if decision.event is not EventType.UNRECOGNIZED or decision.payload is None or not is_ledger_decision(decision):
         return None
-    line, _, body = decision.payload.partition(b"\n")
+    header, _, body = decision.payload.partition(b"\n")
     try:
-        word, incarnation, entries, state, previous, retention_ms, max_body_bytes = line.decode().split(" ")[:7]
-        said, previous_seq = LedgerVerdict(word), int(previous)
-        newest_seq = decision.seq if said is LedgerVerdict.ENTERED else previous_seq
-        ledger = LedgerState(
-            None if incarnation == "-1" else int(incarnation), int(entries), state == "closed", newest_seq
+        verdict_text, incarnation, entry_count, state, previous_seq_text, retention_ms, max_body_bytes = (
+            header.decode().split(" ")[:7]
         )
-        name, entry = decision.call_id.removeprefix(PREFIX), body if said is LedgerVerdict.ENTERED else None
-        return LedgerAnswer(name, said, ledger, previous_seq, int(retention_ms), int(max_body_bytes), entry)
+        verdict, previous_seq = LedgerVerdict(verdict_text), int(previous_seq_text)
+        newest_seq = decision.seq if verdict is LedgerVerdict.ENTERED else previous_seq
+        ledger = LedgerState(
+            None if incarnation == "-1" else int(incarnation), int(entry_count), state == "closed", newest_seq
+        )
+        name, entry = decision.call_id.removeprefix(LEDGER_PREFIX), body if verdict is LedgerVerdict.ENTERED else None
+        return LedgerResponse(name, verdict, ledger, previous_seq, int(retention_ms), int(max_body_bytes), entry)
     except ValueError:
         return None  # a damaged decision, which `audit verify` reports
 

@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 from mypy_extensions import mypyc_attr
 
 from epochfence.protocol.events import Event, Input, ToolCall
-from epochfence.protocol.values import reduced
+from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
 
-REMEMBERED_ORPHANS: Final = 32
+MAX_REMEMBERED_ORPHANS: Final = 32
 
 
 class RememberedOrphan(NamedTuple):
@@ -148,7 +148,7 @@ class CallRecord:
         self.closed_at_ms = closed_at_ms
 
     def __reduce__(self) -> tuple[object, ...]:
-        return reduced(self)
+        return reduce_dataclass(self)
 
     @property
     def live_epoch_is_done(self) -> bool:
@@ -181,7 +181,7 @@ class CallRecord:
         """
         if not self.remembered_orphans or self.orphan_epoch is not None or self.commit_seq is None:
             return False
-        return self.orphans is Orphans.REPORT and self.seq > self.commit_seq and lost_arguments(self)
+        return self.orphans is Orphans.REPORT and self.seq > self.commit_seq and has_dropped_arguments(self)
 
     @property
     def closed(self) -> bool:
@@ -255,12 +255,12 @@ def body_digest(body: bytes | None) -> bytes:
 
 def call_digest(tool: str, arguments: bytes | None, idempotency_key: str) -> bytes:
     """Hash the fields that make two ToolCalls duplicates. Length prefixes keep the encoding unambiguous."""
-    first, second = tool.encode(), idempotency_key.encode()
-    lengths = len(first).to_bytes(8, "big"), len(second).to_bytes(8, "big")
-    return sha256(b"".join((lengths[0], first, lengths[1], second, body_digest(arguments)))).digest()
+    tool_bytes, key_bytes = tool.encode(), idempotency_key.encode()
+    lengths = len(tool_bytes).to_bytes(8, "big"), len(key_bytes).to_bytes(8, "big")
+    return sha256(b"".join((lengths[0], tool_bytes, lengths[1], key_bytes, body_digest(arguments)))).digest()
 
 
-def lost_arguments(record: CallRecord) -> bool:
+def has_dropped_arguments(record: CallRecord) -> bool:
     """Return whether the call had arguments that were since dropped, so that it cannot be compensated again."""
     if record.arguments is not None:
         return False
@@ -310,10 +310,10 @@ def opened(event: ToolCall, at: Input, seq: int) -> CallRecord:
 
 def cancelled(event: Event, at: Input, seq: int) -> CallRecord:
     """Create the record of a call whose Timeout arrived before its ToolCall. Nothing ran, so nothing needs undoing."""
-    nothing = ToolCall(
+    placeholder_call = ToolCall(
         "", event.call_id, "", None, "", 0, Policy.COMPENSATE, Orphans.REPORT, 0, "", "", event.occurred_at_ms
     )
-    record = opened(nothing, at, seq)
+    record = opened(placeholder_call, at, seq)
     record.incarnation = None
     record.call_digest = None
     record.live_epoch = 2

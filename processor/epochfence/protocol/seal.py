@@ -19,7 +19,7 @@ from epochfence.protocol.decisions import Checkpoint
 Item = TypeVar("Item")
 
 
-class Head(NamedTuple):
+class SealHead(NamedTuple):
     """The newest checkpoint that has sealed a run."""
 
     seq: int
@@ -28,16 +28,16 @@ class Head(NamedTuple):
 
     def __str__(self) -> str:
         """Format as metadata for the consumer group's committed offsets."""
-        return f"{_NAMED}{self.seq} {(self.chain or b'').hex()}"
+        return f"{_METADATA_PREFIX}{self.seq} {(self.chain or b'').hex()}"
 
 
-_NAMED: Final = "after seq "
+_METADATA_PREFIX: Final = "after seq "
 
 
-def seq_named_in(metadata: str | None) -> int | None:
+def parse_metadata_seq(metadata: str | None) -> int | None:
     """Return the seq from offset metadata written by `SealHead.__str__`, or None."""
-    seq = (metadata or "").removeprefix(_NAMED).partition(" ")[0]
-    return int(seq) if (metadata or "").startswith(_NAMED) and seq.isdecimal() else None
+    seq = (metadata or "").removeprefix(_METADATA_PREFIX).partition(" ")[0]
+    return int(seq) if (metadata or "").startswith(_METADATA_PREFIX) and seq.isdecimal() else None
 
 
 class Seal(Generic[Item]):
@@ -47,69 +47,73 @@ class Seal(Generic[Item]):
     the first run that ends in a checkpoint is trusted.
     """
 
-    def __init__(self, head: Head | None = None) -> None:
+    def __init__(self, head: SealHead | None = None) -> None:
         self.head = head
         self.unsealed: list[Item] = []
         """The current run. It has no checkpoint yet."""
-        self.missing: int | None = None
+        self.missing_seq: int | None = None
         """The first missing seq in the newest sealed run or before it, or None."""
-        self.cut_off: int | None = None
+        self.cut_off_seq: int | None = None
         """The missing seq that has made all runs since then void. Cleared when a run is sealed again."""
         self._first_seq = 0
         self._last_seq = 0
-        self._gap: int | None = None
+        self._gap_seq: int | None = None
         """The first missing seq in the run."""
         self._void: list[Item] = []
         self._void_chain: bytes | None = None
         """The chain hash of the newest void checkpoint."""
 
-    def take(self, item: Item, seq: int, checkpoint: Checkpoint | None) -> list[Item]:
+    def add(self, item: Item, seq: int, checkpoint: Checkpoint | None) -> list[Item]:
         """Add the next decision. Return the run that it seals, or an empty list."""
         if self.unsealed and seq <= self._last_seq:
-            self._drop()
+            self._void_current_run()
         if not self.unsealed:
-            self._first_seq, self._gap = seq, None
-        elif seq != self._last_seq + 1 and self._gap is None:
-            self._gap = self._last_seq + 1
+            self._first_seq, self._gap_seq = seq, None
+        elif seq != self._last_seq + 1 and self._gap_seq is None:
+            self._gap_seq = self._last_seq + 1
         self.unsealed.append(item)
         self._last_seq = seq
         if checkpoint is None:
             return []
-        before = self.head
-        missing = before.seq + 1 if before is not None and self._first_seq > before.seq + 1 else self._gap
-        if self._leads_elsewhere(checkpoint):
+        previous_head = self.head
+        missing_seq = (
+            previous_head.seq + 1
+            if previous_head is not None and self._first_seq > previous_head.seq + 1
+            else self._gap_seq
+        )
+        if self._is_void_run(checkpoint):
             self._void_chain = checkpoint.chain.decisions
-            self.cut_off = missing if self.cut_off is None else self.cut_off
-            self._drop()
+            self.cut_off_seq = missing_seq if self.cut_off_seq is None else self.cut_off_seq
+            self._void_current_run()
             return []
-        self.missing, self.cut_off = missing, None
-        self.head = Head(seq, checkpoint.chain.decisions)
+        self.missing_seq, self.cut_off_seq = missing_seq, None
+        self.head = SealHead(seq, checkpoint.chain.decisions)
         sealed, self.unsealed = self.unsealed, []
         return sealed
 
-    def take_void(self) -> list[Item]:
+    def drain_void(self) -> list[Item]:
         """Return and clear the void decisions collected so far."""
         void, self._void = self._void, []
         return void
 
-    def _drop(self) -> None:
+    def _void_current_run(self) -> None:
         self._void += self.unsealed
         self.unsealed = []
 
-    def _leads_elsewhere(self, checkpoint: Checkpoint) -> bool:
+    def _is_void_run(self, checkpoint: Checkpoint) -> bool:
         """Return whether the run ending in this checkpoint fails to extend the sealed log."""
         head = self.head
         if head is None:
             return False
         if self._first_seq <= head.seq:
             return True
-        continues = checkpoint.continues
-        if continues is None or head.chain is None:
+        previous_chain = checkpoint.continues
+        if previous_chain is None or head.chain is None:
             return False
-        is_whole = self._first_seq == head.seq + 1 and self._gap is None
-        if continues == head.chain:
+        is_complete = self._first_seq == head.seq + 1 and self._gap_seq is None
+        if previous_chain == head.chain:
             # If incomplete, a delayed abort removed the start of the run.
-            return not is_whole
+            return not is_complete
         # The run follows a checkpoint other than the head. It is void, unless that checkpoint is unknown and seqs are
         # missing, which means that decisions were lost.
-        return is_whole or continues == self._void_chain
+        return is_complete or previous_chain == self._void_chain

@@ -14,13 +14,13 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 
-RETRIES_IN_A_ROW: Final = 12
+MAX_CONSECUTIVE_RETRY_MARKS: Final = 12
 """The undo backoff has reached its cap after this many failures, so further ones do not affect it."""
 MAX_MARKS: Final = 256
 """An entry of this size stops growing and is left out of snapshots. Only repeatedly resent events cause that."""
 
 
-def mark_of(decision: Decision) -> int:
+def to_snapshot_mark(decision: Decision) -> int:
     """Return the decision's mark, or 0 if it changes nothing and need not be listed."""
     if decision.incarnation is None or decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return 0
@@ -52,7 +52,7 @@ class SnapshotEntry:
         marks = self.marks
         if len(marks) >= MAX_MARKS:
             return
-        if mark < 0 and len(marks) >= RETRIES_IN_A_ROW and max(marks[-RETRIES_IN_A_ROW:]) < 0:
+        if mark < 0 and len(marks) >= MAX_CONSECUTIVE_RETRY_MARKS and max(marks[-MAX_CONSECUTIVE_RETRY_MARKS:]) < 0:
             marks[-1] = mark
             self.omitted += 1
         else:
@@ -71,8 +71,8 @@ class Snapshot(NamedTuple):
 
     def seqs_to_look_up(self, tool_prefix: str = "") -> list[int]:
         """Return the sorted seqs before `read_from_seq` for tools whose names start with `tool_prefix`."""
-        wanted = [entry for entry in self.entries if entry.tool.startswith(tool_prefix)]
-        return sorted(seq for entry in wanted for seq in entry.seqs if seq < self.read_from_seq)
+        matching = [entry for entry in self.entries if entry.tool.startswith(tool_prefix)]
+        return sorted(seq for entry in matching for seq in entry.seqs if seq < self.read_from_seq)
 
 
 class UnfinishedIndex:
@@ -81,27 +81,27 @@ class UnfinishedIndex:
     def __init__(self) -> None:
         self.entries: dict[str, SnapshotEntry] = {}
 
-    def note(self, after: CallRecord, mark: int) -> None:
+    def record_decision(self, record: CallRecord, mark: int) -> None:
         """Update the index from a decision's mark and the resulting call record."""
-        if after.closed and not after.has_reported_effect and not after.has_flagged_effect:
-            self.entries.pop(after.call_id, None)
+        if record.closed and not record.has_reported_effect and not record.has_flagged_effect:
+            self.entries.pop(record.call_id, None)
             return
-        entry = self.entries.get(after.call_id)
+        entry = self.entries.get(record.call_id)
         if entry is None:
-            self.entries[after.call_id] = SnapshotEntry(after.tool, after.incarnation or 0, [mark])
+            self.entries[record.call_id] = SnapshotEntry(record.tool, record.incarnation or 0, [mark])
         else:
             entry.add(mark)
 
-    def forget(self, call_ids: list[str]) -> None:
+    def remove_expired(self, call_ids: list[str]) -> None:
         """Remove expired calls. A closed call is still listed at that point only if it has a reported effect."""
         for call_id in call_ids:
             self.entries.pop(call_id, None)
 
-    def snapshot(self, seq: int, max_entries: int) -> Snapshot:
+    def build_snapshot(self, seq: int, max_entries: int) -> Snapshot:
         """Build a snapshot of the oldest calls as of decision `seq`. The entries are shared, not copied."""
-        listed: list[SnapshotEntry] = []
+        entries: list[SnapshotEntry] = []
         for entry in self.entries.values():
-            if len(listed) >= max_entries or len(entry.marks) >= MAX_MARKS:
-                return Snapshot(seq, entry.first_seq, listed)
-            listed.append(entry)
-        return Snapshot(seq, seq, listed)
+            if len(entries) >= max_entries or len(entry.marks) >= MAX_MARKS:
+                return Snapshot(seq, entry.first_seq, entries)
+            entries.append(entry)
+        return Snapshot(seq, seq, entries)

@@ -11,12 +11,12 @@ Classes that are instantiated for every log record follow one pattern:
 from dataclasses import fields
 from typing import Any, Final
 
-_FIELD_NAMES: Final[dict[type, tuple[str, ...]]] = {}
+_FIELD_NAMES_BY_CLASS: Final[dict[type, tuple[str, ...]]] = {}
 
 
-def reduced(value: Any) -> tuple[object, ...]:
+def reduce_dataclass(value: Any) -> tuple[object, ...]:
     """Return `(class, field values)` for use in `__reduce__`."""
-    kind = type(value)
-    if kind not in _FIELD_NAMES:
-        _FIELD_NAMES[kind] = tuple(field.name for field in fields(value))
-    return kind, tuple(getattr(value, name) for name in _FIELD_NAMES[kind])
+    cls = type(value)
+    if cls not in _FIELD_NAMES_BY_CLASS:
+        _FIELD_NAMES_BY_CLASS[cls] = tuple(field.name for field in fields(value))
+    return cls, tuple(getattr(value, name) for name in _FIELD_NAMES_BY_CLASS[cls])

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.seal import Head, Seal
+from epochfence.protocol.seal import Seal, SealHead
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -81,7 +81,7 @@ class DecisionReader:
             start = end
 
     def runs(
-        self, bounds: Bounds, head: Head | None = None, goes_on: Callable[[], None] | None = None
+        self, bounds: Bounds, head: SealHead | None = None, goes_on: Callable[[], None] | None = None
     ) -> Iterator[DecisionRun]:
         """Yield the runs within `bounds`, buffering one transaction at a time.
 
@@ -96,9 +96,9 @@ class DecisionReader:
             for logged in self.read_to_checkpoint(bounds.high_watermark):
                 yield from _completed_runs(seal, logged)
         if seal.unsealed:
-            yield DecisionRun(seal.unsealed, False, seal.cut_off)
+            yield DecisionRun(seal.unsealed, False, seal.cut_off_seq)
 
-    def whole_transactions(self, bounds: Bounds, head: Head | None) -> Iterator[MarkedDecision]:
+    def whole_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
         """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
         seal = Seal[None](head)
         for logged in self.read(bounds):
@@ -111,18 +111,18 @@ class DecisionReader:
 def _mark(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
     if logged.decision is None:
         return MarkedDecision(logged, seals_a_run=False)
-    sealed = seal.take(None, logged.decision.seq, logged.decision.checkpoint)
+    sealed = seal.add(None, logged.decision.seq, logged.decision.checkpoint)
     return MarkedDecision(logged, seals_a_run=bool(sealed))
 
 
 def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
     """Add a decision to `seal` and yield the runs that it voids or seals."""
     if logged.decision is None:
-        yield DecisionRun([logged], True, seal.cut_off)
+        yield DecisionRun([logged], True, seal.cut_off_seq)
         return
-    sealed = seal.take(logged, logged.decision.seq, logged.decision.checkpoint)
-    void = seal.take_void()
+    sealed = seal.add(logged, logged.decision.seq, logged.decision.checkpoint)
+    void = seal.drain_void()
     if void:
-        yield DecisionRun(void, False, seal.cut_off)
+        yield DecisionRun(void, False, seal.cut_off_seq)
     if sealed:
         yield DecisionRun(sealed, True)

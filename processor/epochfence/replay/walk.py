@@ -160,7 +160,7 @@ class FoldInput(NamedTuple):
         at, event_id = logged.input, "" if self.event is None else self.event.event_id
         if at.event_id != event_id:
             at = replace(at, event_id=event_id)
-        return partition.decide_again(logged, self.event, self.record.key, self.call_id, self.in_its_partition, at)
+        return partition.replay_decision(logged, self.event, self.record.key, self.call_id, self.in_its_partition, at)
 
 
 class Answered(NamedTuple):

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event, Input, ToolCall
-from epochfence.protocol.fold import first_row
+from epochfence.protocol.fold import match_row
 from epochfence.protocol.invariants import InvariantError
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
@@ -57,7 +57,7 @@ class Folding:
         if before is not None:
             # Expiry is not explored: stream time never advances.
             partition.load([before])
-        row = first_row(before, event, self._parameters.max_body_bytes)
+        row = match_row(before, event, self._parameters.max_body_bytes)
         try:
             decision = decide(partition, event)
         except InvariantError as error:

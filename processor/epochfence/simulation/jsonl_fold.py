@@ -3,7 +3,7 @@
 There is one in-memory partition, one transaction per event, and no wall clock.
 """
 
-from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Input, Result
 from epochfence.protocol.partition import Partition
@@ -37,13 +37,13 @@ class LineFold:
         except LineError as error:
             self.wrong = str(error)
             nowhere = Input("", 0, self._number, 0, "")
-            return self._end(self.partition.decide(None, None, "", True, nowhere, counts_for_stream_time=False))
+            return self._end(self.partition.decide(None, None, "", True, nowhere, advances_stream_time=False))
         event = self._with_incarnation(read)
         at = Input(DEFAULT_PREFIX + TOPIC_OF_EVENT[type(event)], 0, self._number, read.timestamp_ms, event.event_id)
         decision = self._end(self.partition.decide(event, event.call_id.encode(), event.call_id, True, at))
         if decision.reason in _FOR_ITSELF:
-            found = fault(event, read.timestamp_ms, self.partition.parameters)
-            self.wrong = None if found is None else found.why
+            found = find_fault(event, read.timestamp_ms, self.partition.parameters)
+            self.wrong = None if found is None else found.message
         return decision
 
     def _with_incarnation(self, read: EventLine) -> Event:

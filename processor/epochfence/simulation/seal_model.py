@@ -19,7 +19,7 @@ from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from epochfence.protocol import decisions as stored
-from epochfence.protocol.seal import Head, Seal
+from epochfence.protocol.seal import Seal, SealHead
 
 CALLS = 4
 PARTITIONS = "01"
@@ -75,8 +75,8 @@ Reader = Callable[[ModelDecision], list[ModelDecision]]
 
 def production_reader(head: ModelCheckpoint | None) -> Reader:
     """Create a reader that starts after the checkpoint `head` (None if unknown)."""
-    seal: Seal[ModelDecision] = Seal(None if head is None else Head(head.seq, _as_stored(head).chain.decisions))
-    return lambda one: seal.take(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
+    seal: Seal[ModelDecision] = Seal(None if head is None else SealHead(head.seq, _as_stored(head).chain.decisions))
+    return lambda one: seal.add(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
 
 
 @lru_cache(maxsize=256)

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.errors import UsageError
-from epochfence.protocol.admission import Parameters, fault
+from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.ledgers import ledger_answer
+from epochfence.protocol.ledgers import parse_ledger_response
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.simulation.controls import Control, line_fold
 from epochfence.simulation.last_writer import NaiveWrite, is_broken, last_writer
@@ -51,7 +51,7 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
             fold.skip()
             continue
         decisions.append(fold.decide(line))
-        if ledger_answer(decisions[-1]) is not None:
+        if parse_ledger_response(decisions[-1]) is not None:
             raise UsageError(f"line {number} is a request to a ledger, and a trace has only calls: use `fold` for it")
     events: list[Event | None] = []
     not_events = []
@@ -74,9 +74,9 @@ def _never_opened(
     opened = {decision.call_id for decision in decisions if decision.verdict is Verdict.OPEN}
     for event, decision in zip(events, decisions, strict=True):
         if type(event) is ToolCall and event.call_id not in opened:
-            found = fault(event, decision.input.timestamp_ms, parameters)
+            found = find_fault(event, decision.input.timestamp_ms, parameters)
             if found is not None:
-                yield Failure(decision.input.offset, f"the call never opened: {found.why}")
+                yield Failure(decision.input.offset, f"the call never opened: {found.message}")
     if not any(decision.call_seq for decision in decisions) and not any(type(event) is ToolCall for event in events):
         yield Failure(0, "no call ever opened: the trace has no tool_call")
 

@@ -5,8 +5,8 @@ received it. It is derived from the idempotency key and reveals nothing beyond t
 """
 
 from epochfence.call_view import CallView
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.relations import TRANSACTION, block_of, is_undo
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kind, is_undo
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import is_proxied
 from epochfence.stories.sentences import function_name
@@ -22,7 +22,7 @@ def backend_uuid(story: CallView) -> str | None:
         has_own_key = story.idempotency_key == f"{story.call_id}@{story.incarnation}"
         if has_own_key or function_name(story.tool) == TRANSACTION:
             return None
-    elif block_of(story.call_id, story.tool) is not None or _never_started(story):
+    elif get_block_kind(story.call_id, story.tool) is not None or _never_started(story):
         return None
     return uuid_of(story.idempotency_key)
 
@@ -30,4 +30,4 @@ def backend_uuid(story: CallView) -> str | None:
 def _never_started(story: CallView) -> bool:
     if story.tool_outcome is not Outcome.FAILURE:
         return False
-    return no_effect_reason(story.answer).kind in (NoEffectKind.NOT_STARTED, NoEffectKind.SAME_AS)
+    return parse_no_effect_reason(story.answer).kind in (NoEffectKind.NOT_STARTED, NoEffectKind.DUPLICATE)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.protocol.ledgers import FIRST_RULES, PREFIX
+from epochfence.protocol.ledgers import LEDGER_PREFIX, MIN_LEDGER_RULES_VERSION
 from epochfence.protocol.vocabulary import EventType, Reason
 from epochfence.text.printable import printable
 
@@ -58,9 +58,9 @@ def is_sender_fault(decision: Decision) -> bool:
         return decision.event is EventType.RESULT
     if reason is Reason.WRONG_INCARNATION:
         return not decision.is_question
-    if reason is Reason.MALFORMED and decision.rules_version < FIRST_RULES:
+    if reason is Reason.MALFORMED and decision.rules_version < MIN_LEDGER_RULES_VERSION:
         # Older rules versions reject ledger requests, which is how a client detects that they are unsupported.
-        return not decision.call_id.startswith(PREFIX)
+        return not decision.call_id.startswith(LEDGER_PREFIX)
     return True
 
 

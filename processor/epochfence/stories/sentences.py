@@ -15,7 +15,14 @@ from collections.abc import Mapping
 from epochfence.call_view import CallView, State
 from epochfence.protocol.conventions.closings import Closer
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.relations import OWN_LABELS, ROLLBACK, TRACE_ID, TRANSACTION, block_of, is_undo
+from epochfence.protocol.conventions.relations import (
+    RESERVED_LABELS,
+    ROLLBACK,
+    TRACE_ID,
+    TRANSACTION,
+    get_block_kind,
+    is_undo,
+)
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import arguments_of
 from epochfence.stories.commands import command as command
@@ -98,7 +105,7 @@ def headline_of(story: CallView) -> str:
 def story_of(story: CallView) -> str:
     """Return the full summary, which may include an argument that identifies the call's subject."""
     arguments = arguments_of(story)
-    if block_of(story.call_id, story.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
+    if get_block_kind(story.call_id, story.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
         return f"{_name(story)} {printable(str(arguments['name'])[:_NAME_CHARACTERS])} {_events(story)}"
     if thing := subject_of(story):
         return f"{_name(story)} for {thing} {_events(story)}"
@@ -148,7 +155,11 @@ def _source_of_answer(story: CallView) -> str:
 
 
 def _why_given_up(story: CallView) -> str:
-    if story.given_up_by == "request" or is_undo(story.call_id) or block_of(story.call_id, story.tool) == ROLLBACK:
+    if (
+        story.given_up_by == "request"
+        or is_undo(story.call_id)
+        or get_block_kind(story.call_id, story.tool) == ROLLBACK
+    ):
         return _GIVEN_UP["request"]
     if story.given_up_by == "error":
         return story.tool_error or "error"
@@ -181,7 +192,7 @@ def _trouble_with_undo(story: CallView) -> str:
 
 def subject_of(story: CallView) -> str:
     """Return what the call is about, such as `order 4711`, from a user label or else an id-like argument."""
-    pairs: list[tuple[str, object]] = [pair for pair in story.labels.items() if pair[0] not in OWN_LABELS]
+    pairs: list[tuple[str, object]] = [pair for pair in story.labels.items() if pair[0] not in RESERVED_LABELS]
     if not pairs and isinstance(arguments := arguments_of(story), dict):
         pairs = [pair for pair in arguments.items() if _NAMES_A_THING.fullmatch(pair[0])]
     pairs.sort(key=lambda pair: _NAMES_A_THING.fullmatch(pair[0]) is None)
@@ -191,7 +202,9 @@ def subject_of(story: CallView) -> str:
 
 def labels_of(story: CallView) -> str:
     """Format the user's labels and the trace id as `name=value` pairs."""
-    return " ".join(f"{name}={value}" for name, value in story.labels.items() if name not in OWN_LABELS - {TRACE_ID})
+    return " ".join(
+        f"{name}={value}" for name, value in story.labels.items() if name not in RESERVED_LABELS - {TRACE_ID}
+    )
 
 
 def _name(story: CallView) -> str:
@@ -224,7 +237,7 @@ def _about_tool(story: CallView) -> str:
     """The first sentence without its subject: what the tool did."""
     if story.given_up_by == "request" or is_undo(story.call_id):
         return "succeeded, and its undo was asked for later."
-    if block_of(story.call_id, story.tool) == ROLLBACK:
+    if get_block_kind(story.call_id, story.tool) == ROLLBACK:
         return "was asked for."
     if story.state is State.RUNNING and not story.is_under_way:
         return "is running."
@@ -326,7 +339,7 @@ def _closed_by_person(story: CallView) -> str:
 
 def _effect_by_the_answers(story: CallView) -> str:
     """Describe what the results of the tool and its undo imply about the effect."""
-    if story.state is not State.DONE and block_of(story.call_id, story.tool) is not None:
+    if story.state is not State.DONE and get_block_kind(story.call_id, story.tool) is not None:
         return _OF_BLOCK.get(story.state, "")
     if story.tool_outcome is Outcome.FAILURE and story.state not in (State.FAILED, State.RUNNING):
         return "By this answer, there is nothing to undo."

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from typing import Any
 
-from epochfence.protocol.conventions.remarks import ERROR, remark_of
+from epochfence.protocol.conventions.remarks import ERROR_PREFIX, parse_event_reason
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.testing.virtual_time import NothingWillComeError, VirtualTimeLoop
@@ -33,7 +33,7 @@ class EndlessUndos:
         if event.outcome is Outcome.OK or not isinstance(loop, VirtualTimeLoop):
             del self._failures[event.call_id]
             return
-        why, detail = remark_of(event.event_id)
+        why, detail = parse_event_reason(event.event_id)
         if not why:
             # Without a reason code, the event came from the test itself and not from a compensator.
             return
@@ -42,7 +42,7 @@ class EndlessUndos:
             return
         del self._failures[event.call_id]
         if not any(map(_is_test_sleeping, asyncio.all_tasks())):
-            cause = f"{why.removeprefix(ERROR)}: {detail}"
+            cause = f"{why.removeprefix(ERROR_PREFIX)}: {detail}"
             loop.abort(UndoKeepsFailingError(f"the test waits, and the undo of {event.call_id} keeps failing: {cause}"))
 
 

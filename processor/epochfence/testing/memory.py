@@ -23,7 +23,7 @@ from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, PartitionHistory, 
 from epochfence.log.memory import build_memory_metadata
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, ToolCall
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
 from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.testing.endless_undos import EndlessUndos
@@ -128,7 +128,7 @@ class MemoryCluster:
             found
             for partition in self._partitions
             for found in partition.decisions
-            if call_id in (None, found.decision.call_id) and (ledgers or not is_about_ledger(found.decision))
+            if call_id in (None, found.decision.call_id) and (ledgers or not is_ledger_decision(found.decision))
         ]
 
     def records(self) -> list[CallRecord]:

@@ -95,11 +95,11 @@ class MemoryPartition:
         self.log.commit(now_ms)
         ended = self._task.on_commit().table_changes
         self._records.update(ended.changed)
-        for call_id in ended.forgotten:
+        for call_id in ended.expired:
             self._records.pop(call_id, None)
         if self._watchdog is not None:
             self._watchdog.observe(ended.changed.values(), now_s)
-            self._watchdog.remove_expired(ended.forgotten)
+            self._watchdog.remove_expired(ended.expired)
         new = [
             CommittedDecision(self._decoder.decision(record.value), self.number, record.offset, record.timestamp_ms)
             for record in self.log.topics[self._facts.decisions_topic][len(self.decisions) :]

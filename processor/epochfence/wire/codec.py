@@ -17,7 +17,7 @@ from librt.strings import BytesWriter
 
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.ledgers import PREFIX, key_in_table
+from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.wire.compiler import Encoder
@@ -48,7 +48,7 @@ _FIRST_TOOL_CALL, _FIRST_DECISION, _FIRST_CHECKPOINT = (
 
 CHECKPOINT_KEY: Final = b"\0checkpoint"
 """The checkpoint's key in the `epoch-table` topic. It cannot collide, since no call_id starts with NUL."""
-_LEDGER_ROWS: Final = key_in_table(PREFIX).encode()
+_LEDGER_ROWS: Final = to_table_key(LEDGER_PREFIX).encode()
 
 
 def is_ledger_row(key: bytes) -> bool:

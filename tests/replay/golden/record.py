@@ -16,7 +16,7 @@ from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.ledgers import request
+from epochfence.protocol.ledgers import build_ledger_request
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.generated_log import GeneratedArchive
@@ -105,7 +105,7 @@ def _ledgers_after_an_upgrade() -> tuple[Archive, RequestedRange]:
     archive = MemoryArchive.continuing(ExportSource(HERE / "rules-2-incident"), Parameters(300, rules_version=2))
     for _ in range(2):
         for action, body in (("append", b"first"), ("append", b"second"), ("close", None), ("append", b"late")):
-            archive.say(request("", "trip-7", action, body, None, 0, "planner", archive.now_ms))
+            archive.say(build_ledger_request("", "trip-7", action, body, None, 0, "planner", archive.now_ms))
         archive.restart(Parameters(retention_ms=300))
     return archive, RequestedRange()
 

@@ -141,14 +141,14 @@ def _in_partition(stem: str, size: int = 0, number: int = 1) -> str:
 
 
 _CALL_IDS = [_in_partition(stem) for stem in ("a", "bb", "ccc", "dddd", "grüße/", "a long id of a call/", "~ledger/c")]
-_LEDGER_IDS = [_in_partition(ledgers.PREFIX + stem) for stem in ("a", "ü", "conversation/")]
+_LEDGER_IDS = [_in_partition(ledgers.LEDGER_PREFIX + stem) for stem in ("a", "ü", "conversation/")]
 _ODD_IDS = (
     "",
-    ledgers.PREFIX,
+    ledgers.LEDGER_PREFIX,
     _in_partition("\0"),
     _in_partition("elsewhere", number=0),
-    _in_partition(ledgers.PREFIX, number=0),
-    *(_in_partition(stem, size) for stem in ("long", ledgers.PREFIX) for size in (256, 257)),
+    _in_partition(ledgers.LEDGER_PREFIX, number=0),
+    *(_in_partition(stem, size) for stem in ("long", ledgers.LEDGER_PREFIX) for size in (256, 257)),
 )
 
 
@@ -166,7 +166,7 @@ class RandomEvents:
         if self._chance.random() < 0.25:
             return self._request(now_ms)
         call_id = self._mostly(self._chance.choice(_CALL_IDS), *_ODD_IDS, _LEDGER_IDS[0])
-        record = self._partition.record(call_id)
+        record = self._partition.get_record(call_id)
         if self._mostly(record is None, True, False):
             return self._call(call_id, now_ms)
         live, own = (1, 0) if record is None else (record.live_epoch, record.incarnation or 0)
@@ -207,7 +207,7 @@ class RandomEvents:
         if self._last_request is not None and self._chance.random() < 0.1:
             return self._last_request
         call_id = self._mostly(self._chance.choice(_LEDGER_IDS), *_ODD_IDS, _CALL_IDS[0])
-        entries = ledgers.ledger_of(self._partition.record(ledgers.key_in_table(call_id))).entries
+        entries = ledgers.to_ledger_state(self._partition.get_record(ledgers.to_table_key(call_id))).entry_count
         action = self._mostly(self._chance.choice([ledgers.APPEND] * 3 + [ledgers.HEAD]), ledgers.CLOSE, "other")
         is_append = action == ledgers.APPEND
         expected = self._chance.choice(["", str(entries), f"0{entries}", str(entries + 1)]) if is_append else ""

@@ -7,7 +7,7 @@ from typing import Any
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
-from epochfence.protocol.fold import first_row
+from epochfence.protocol.fold import match_row
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
@@ -92,7 +92,7 @@ class Log:
     def say(self, event: Event, timestamp_ms: int = 0) -> Decision:
         """Decide an event and commit."""
         before = self.partition.calls.get(event.call_id)
-        row = first_row(before, event, self.partition.parameters.max_body_bytes)
+        row = match_row(before, event, self.partition.parameters.max_body_bytes)
         at = self.at(event, timestamp_ms)
         decision = self.partition.decide(event, event.call_id.encode(), event.call_id, True, at)
         self.partition.end_transaction(None)

@@ -5,9 +5,9 @@ from dataclasses import replace
 from epochfence.clients.call_state import new_opening_id
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.finishing import FinishedBy, finished_why, kept_why
-from epochfence.protocol.conventions.relations import FINISH, undo_id
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason, format_kept_reason
+from epochfence.protocol.conventions.relations import FINISH_LABEL, to_undo_id
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, NAMES, MemoryArchive
@@ -22,7 +22,7 @@ class Doubt:
         terms = {
             "max_epochs": max_epochs,
             "orphans": Orphans.COMPENSATE,
-            "labels": {FINISH: "undo"} if finishes else {},
+            "labels": {FINISH_LABEL: "undo"} if finishes else {},
         }
         archive.say(call(call_id=call_id, event_id=new_opening_id(1_000, finishes=finishes), tool="send_mail", **terms))
 
@@ -31,12 +31,12 @@ class Doubt:
         return self
 
     def succeeds(self, by=None):
-        event_id = new_id("" if by is None else finished_why(by))
+        event_id = new_id("" if by is None else format_finished_reason(by))
         self._archive.say(result(1, event_id=event_id, payload=b'{"returned":"mail 1"}', **self._names))
         return self
 
     def undo_fails(self, epoch):
-        self._archive.say(compensation(epoch, Outcome.FAILED, event_id=new_id(Why.NO_UNDO), **self._names))
+        self._archive.say(compensation(epoch, Outcome.FAILED, event_id=new_id(ReasonCode.NO_UNDO), **self._names))
         return self
 
     def ok(self, epoch, why="", execution_id="undo"):
@@ -44,10 +44,10 @@ class Doubt:
         return self
 
     def fence_keeps(self, epoch):
-        return self.ok(epoch, kept_why(len(self._archive.topics[DECISIONS])), KEPT_EXECUTION_ID)
+        return self.ok(epoch, format_kept_reason(len(self._archive.topics[DECISIONS])), KEPT_EXECUTION_ID)
 
     def person_keeps(self, epoch):
-        return self.ok(epoch, f"{Why.KEPT}\noperator ada: it has arrived", KEPT_EXECUTION_ID)
+        return self.ok(epoch, f"{ReasonCode.KEPT}\noperator ada: it has arrived", KEPT_EXECUTION_ID)
 
 
 def escalated(archive, call_id, *, finishes=False):
@@ -63,10 +63,10 @@ def staged() -> MemoryArchive:
     Doubt(archive, "rolled back under way").times_out().times_out(2, Cause.CANCELLED)
     Doubt(archive, "kept by the fence").times_out().succeeds(FinishedBy.LOOKUP).fence_keeps(3)
     Doubt(archive, "kept and taken back").times_out().succeeds(FinishedBy.LATE_ANSWER).fence_keeps(3)
-    Doubt(archive, undo_id("kept and taken back"), finishes=False).times_out(1, Cause.CANCELLED).ok(2)
+    Doubt(archive, to_undo_id("kept and taken back"), finishes=False).times_out(1, Cause.CANCELLED).ok(2)
     late = escalated(archive, "kept after its alarm", finishes=True).succeeds(FinishedBy.LATE_ANSWER)
-    late.times_out(2, Cause.OPERATOR, Why.LATE_ANSWER).fence_keeps(3)
+    late.times_out(2, Cause.OPERATOR, ReasonCode.LATE_RESULT).fence_keeps(3)
     escalated(archive, "kept by a person").person_keeps(2)
-    escalated(archive, "closed by a person").ok(2, f"{Why.BY_HAND}\noperator ada")
+    escalated(archive, "closed by a person").ok(2, f"{ReasonCode.UNDONE_BY_HAND}\noperator ada")
     Doubt(archive, "never answered", finishes=False).times_out().ok(2)
     return archive

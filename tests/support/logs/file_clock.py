@@ -12,7 +12,7 @@ from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import EventToAppend
 from epochfence.operations.archive_file import FileArchiver
 from epochfence.protocol import ledgers
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
 from epochfence.system.clock import wall_clock_ms
@@ -28,7 +28,7 @@ class FastLog:
 
     def __init__(self, path: Path, days_ago: float = 0, parameters: Parameters | None = None, prefix: str = PREFIX):
         self.prefix = prefix
-        self.path, self.parameters = path, parameters or Parameters(UNTIL_ARCHIVED_MS)
+        self.path, self.parameters = path, parameters or Parameters(RETAIN_UNTIL_ARCHIVED_MS)
         self.now_ms = wall_clock_ms() - int(days_ago * DAY_MS)
         self.chance = random.Random(7)
         self._decoder = OutputDecoder(NoLookup())
@@ -85,7 +85,9 @@ class FastLog:
         )
 
     def entry(self, name, body, keep_ms=0):
-        return ledgers.request(self.new_id(), name, ledgers.APPEND, body, None, keep_ms, "agent", self.now_ms)
+        return ledgers.build_ledger_request(
+            self.new_id(), name, ledgers.APPEND, body, None, keep_ms, "agent", self.now_ms
+        )
 
     def calls(self, call_ids, arguments_bytes=0, answer_bytes=0):
         """Open these calls at once, and commit them. No compression can shorten their bodies."""

@@ -159,7 +159,9 @@ class PublisherCluster:
         self.decide(*(timeout(1, call_id=call_id) for call_id in call_ids), partition=partition)
 
     def append_to_ledger(self):
-        self.decide(ledgers.request("e", f"l{next(self._ids)}", ledgers.APPEND, b"entry", None, 0, "", 1_000_000))
+        self.decide(
+            ledgers.build_ledger_request("e", f"l{next(self._ids)}", ledgers.APPEND, b"entry", None, 0, "", 1_000_000)
+        )
 
     def records(self, name):
         """All that was written to a topic, by partition and then by offset."""

@@ -67,7 +67,7 @@ class Script:
 
 
 def to_ledger(prefix, action=ledgers.APPEND):
-    return lambda event: event.call_id.startswith(ledgers.PREFIX + prefix) and event.tool == action
+    return lambda event: event.call_id.startswith(ledgers.LEDGER_PREFIX + prefix) and event.tool == action
 
 
 def of_type(kind, **fields):

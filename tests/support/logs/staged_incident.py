@@ -3,7 +3,7 @@
 from epochfence.clients import NotCompensated, Planner, Terms
 from epochfence.clients.call_ids import for_business_key, for_step
 from epochfence.clients.operator import Operator
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.contract.compensator import compensator
 from tests.support.contract.planner import LONG_MS
 from tests.support.processes.pages import EVIL
@@ -68,7 +68,7 @@ async def stage(connection):
         await shop.open("shop/reserve", "slow", 8)
         for tool, call_id in (("shop/reserve", TAKEN_BACK), ("shop/charge", STUCK_UNDO)):
             await shop.done(tool, call_id, 9)
-            await shop.given_up(tool, undo_id(call_id), 9, undoes=call_id)
+            await shop.given_up(tool, to_undo_id(call_id), 9, undoes=call_id)
         await shop.given_up(EVIL, EVIL_ID, EVIL, late=EVIL, conversation=EVIL_ID, **{EVIL[:40]: EVIL_ID})
 
 

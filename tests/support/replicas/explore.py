@@ -12,7 +12,7 @@ import structlog
 from epochfence.agents import FenceAwayError
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.ledgers import ledger_answer
+from epochfence.protocol.ledgers import parse_ledger_response
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.agent import Agent
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
@@ -199,9 +199,9 @@ class _Run:
     def _decided(self):
         begin_ms = self._cluster.now_ms() - int(asyncio.get_running_loop().time() * 1000)
         for found in self._cluster.decisions(ledgers=True):
-            one, answer = found.decision, ledger_answer(found.decision)
+            one, answer = found.decision, parse_ledger_response(found.decision)
             at = f"{(found.timestamp_ms - begin_ms) / 1000:.3f}"
-            if answer is not None and answer.said != "READ":
-                yield f"{at}   {answer.name}: {answer.said} {(answer.body or b'').decode()}"
+            if answer is not None and answer.verdict != "READ":
+                yield f"{at}   {answer.name}: {answer.verdict} {(answer.body or b'').decode()}"
             elif answer is None and not one.is_question:
                 yield f"{at} {one.call_id}: {one.event} {one.outcome or one.cause or ''} -> {one.verdict} {one.reason}"

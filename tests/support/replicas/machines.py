@@ -6,7 +6,7 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 
 from epochfence.clients.call_state import AbandonedStartRights
-from epochfence.protocol.ledgers import is_request
+from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.testing import VirtualTimeLoop
 
 NETWORK_S = 0.005
@@ -78,7 +78,7 @@ def let_lag(connection, seconds):
 
 
 def _in_words(event):
-    if is_request(event):
+    if is_ledger_request(event):
         return f"log: {event.tool} {event.call_id}"
     return f"log: {'question' if getattr(event, 'incarnation', 0) == -1 else type(event).__name__} {event.call_id}"
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.relations import undone_by
+from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
@@ -71,4 +71,4 @@ class OnCall:
 
 
 def _effect_of(call_id):
-    return undone_by(call_id, {}) or call_id
+    return get_undo_target(call_id, {}) or call_id

@@ -84,7 +84,7 @@ def _moves_the_barrier(gate: Any, number: int, barrier: Any, first_undecided: in
 
 def _newest_question(told: Any) -> Any:
     questions = [heard.event_id for heard in told if heard.event_id.startswith("run/")]
-    return questions[-1] if questions else call_state.holder(told)
+    return questions[-1] if questions else call_state.find_winning_event_id(told)
 
 
 ROOM: dict[str, Callable[[], Any]] = {
@@ -105,7 +105,7 @@ ROOM: dict[str, Callable[[], Any]] = {
         ToolGateway, "_claim_start", _runs_at_once
     ),
     "a planner believes the newest question for the right to start": lambda: mock.patch.object(
-        planner_call, "holder", _newest_question
+        planner_call, "find_winning_event_id", _newest_question
     ),
     "a timeout passes hidden answers": lambda: mock.patch.object(timeout_gate, "get_awaited_inputs", return_value=()),
     "a timeout waits for later transactions too": lambda: mock.patch.object(

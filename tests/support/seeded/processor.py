@@ -290,7 +290,7 @@ class Life:
         for task in self.tasks.values():
             ended = task.on_commit().table_changes
             self._watchdogs[task.partition_id].observe(ended.changed.values(), asyncio.get_running_loop().time())
-            self._watchdogs[task.partition_id].remove_expired(ended.forgotten)
+            self._watchdogs[task.partition_id].remove_expired(ended.expired)
 
     async def _flush(self) -> None:
         await self._room.transactions.flush(self._transaction)

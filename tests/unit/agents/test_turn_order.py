@@ -12,7 +12,7 @@ AFTER = {"a": None, "b": "a", "c": "b"}
 def entries_of(turn):
     while True:
         yield TurnMark(turn, "", AFTER[turn], is_declared=True)
-        yield CallRequested(turn, "book", "", note={"path": [], "turn_id": turn, "declared": True})
+        yield CallRequested(turn, "book", "", metadata={"path": [], "turn_id": turn, "declared": True})
 
 
 def test_the_declared_order_holds_in_every_order_of_the_entries():

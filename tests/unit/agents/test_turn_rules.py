@@ -41,7 +41,7 @@ class Chat:
         receipt = turns.find_matching_receipt(turn, self.receipts)
         start = receipt.bookmark if receipt else 0
         last = turns.find_last_finished(turn, self.receipts)
-        ended = last.end if last else 0
+        ended = last.end_bookmark if last else 0
         present = [
             at
             for at, entry in enumerate(self.calls[start:], start)
@@ -60,7 +60,7 @@ class Chat:
             return chat
         reply = "done" if self.has_equal_replies else f"done {len(self.trace)}"
         receipt = turn_of([*shown, (USER, text), (MODEL, reply)]).texts().with_salt("chat").to_receipt(len(chat.calls))
-        chat = replace(chat, receipts=(replace(receipt, end=len(chat.calls)), *chat.receipts))
+        chat = replace(chat, receipts=(replace(receipt, end_bookmark=len(chat.calls)), *chat.receipts))
         if fate == "before the store":
             return chat
         return replace(chat, stored=(*chat.stored, (text, reply)), told=len(chat.calls))

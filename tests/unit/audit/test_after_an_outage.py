@@ -13,7 +13,7 @@ from epochfence.audit.time_ranges import TimeRange, format_timestamp
 from epochfence.cli.decisions import format_decision_warnings
 from epochfence.console.groups import merge_other_problems
 from epochfence.operations.resolving import describe_conflict
-from epochfence.protocol.conventions.remarks import Why, event_id
+from epochfence.protocol.conventions.remarks import ReasonCode, build_event_id
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories import Story
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -112,8 +112,8 @@ def test_a_failing_undo_has_the_time_of_its_last_attempt(archive, audit):
 
 def test_the_overview_tells_an_operator_from_an_undo(archive):
     archive.say(compensation(2, **escalate(archive, "undo")))
-    for why in (Why.BY_HAND, Why.KEPT):
-        signed = event_id(why, "0" * 32, "operator ann")
+    for why in (ReasonCode.UNDONE_BY_HAND, ReasonCode.KEPT):
+        signed = build_event_id(why, "0" * 32, "operator ann")
         archive.say(compensation(2, event_id=signed, execution_id=why.value, **escalate(archive, why.name)))
 
     groups = merge_other_problems(make_report(archive).groups)

@@ -15,7 +15,7 @@ from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
 from epochfence.testing import MemoryCluster, run
@@ -113,7 +113,7 @@ def test_a_conversation_has_its_keyed_and_inner_calls_and_no_others(log):
 
 def test_a_call_that_was_taken_back_reads_so_in_its_timeline(log):
     assert read_timeline(log, shop.TAKEN_BACK).story.state is State.UNDONE
-    assert read_timeline(log, shop.STUCK_UNDO).story.command == f"epochfence resolve {undo_id(shop.STUCK_UNDO)}"
+    assert read_timeline(log, shop.STUCK_UNDO).story.command == f"epochfence resolve {to_undo_id(shop.STUCK_UNDO)}"
 
 
 def test_a_forgotten_call_and_a_later_one_with_its_id_have_a_story_each():
@@ -146,7 +146,7 @@ def test_the_waiting_calls_follow_the_log_and_ledgers_are_no_calls():
             waiting.refresh()
             assert {story.call_id for story in waiting.summaries} == shop.NEEDING_A_PERSON
             await shop.give_up_a_charge(connection, "new")
-            async for _ in Operator(connection, "ada").done(undo_id(shop.STUCK_UNDO)):
+            async for _ in Operator(connection, "ada").done(to_undo_id(shop.STUCK_UNDO)):
                 pass
             waiting.refresh()
             assert {story.call_id for story in waiting.summaries} == shop.NEEDING_A_PERSON - {shop.STUCK_UNDO} | {"new"}

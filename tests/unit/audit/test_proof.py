@@ -15,7 +15,7 @@ from epochfence.audit.call_rules import CallInvariantChecker
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, Decision, about_no_record
+from epochfence.protocol.decisions import Checkpoint, Decision, build_stateless_rejection
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.wire.codec import SINGLE_OBJECT_MAGIC
@@ -232,7 +232,7 @@ def test_a_decodable_record_that_was_decided_undecodable() -> None:
     archive = ghost_write()
 
     def forged(decision: Decision) -> Decision:
-        said = about_no_record(None, CALL_ID, decision.input, decision.seq, Reason.UNDECODABLE, False)
+        said = build_stateless_rejection(None, CALL_ID, decision.input, decision.seq, Reason.UNDECODABLE, False)
         return replace(said, checkpoint=decision.checkpoint)
 
     archive.rewrite(C, forged)

@@ -13,7 +13,7 @@ from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
 from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.operations.watch_webhooks import encode_alert_json
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories import Story
 from epochfence.stories.rejections import MAX_KINDS, RejectionKind
@@ -57,7 +57,7 @@ def test_each_reason_comes_with_its_sender_and_its_fix(event, reason, sender, fi
 
 
 def test_late_answers_duplicates_and_questions_are_normal():
-    questions = [question_event("q", call_id, "agent", 0) for call_id in "78"]
+    questions = [build_state_query_event("q", call_id, "agent", 0) for call_id in "78"]
     assert rejections(log_of(*UNDONE, result(1), OPEN, compensation(2), *questions)).groups == {}
 
 

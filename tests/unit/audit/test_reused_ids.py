@@ -13,7 +13,7 @@ from epochfence.audit.search import find_calls
 from epochfence.audit.stories import fetch_input_events, read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.operations.publishing.store import OutcomeStore
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories import State
 from tests.support.logs.builders import Log, timeout
 from tests.support.logs.shop import scene
@@ -91,7 +91,7 @@ async def test_the_record_of_an_id_is_its_newest_call_whose_effect_stands(shop, 
 async def test_an_undo_in_the_range_brings_only_its_own_success(shop):
     call_id = await repeat_a_step(shop, ["rolled back", "rolled back"], hours=1)
     second = read_summaries(shop.cluster, [call_id])[-1]
-    (story,) = read_summaries(shop.cluster, [undo_id(call_id)], second.began_ms)
+    (story,) = read_summaries(shop.cluster, [to_undo_id(call_id)], second.began_ms)
     assert (story.incarnation, story.state) == (second.incarnation, State.UNDONE)
 
 

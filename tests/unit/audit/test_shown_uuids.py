@@ -18,7 +18,7 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.clients import MemoryJournal, Planner, ToolGateway
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Cause, Outcome
 from epochfence.testing import MemoryCluster, run
 from epochfence.wire.call_uuid import uuid_of
@@ -123,7 +123,7 @@ def test_each_call_shows_what_its_tool_got_and_a_transaction_or_rollback_shows_n
 def test_the_undo_of_a_success_shows_the_uuid_of_that_success(staged):
     cluster, got = staged
     undos = {one.decision.call_id for one in cluster.decisions() if one.decision.call_id.startswith("undo/")}
-    assert undo_id(STEP) in undos
+    assert to_undo_id(STEP) in undos
     assert any(call_id.startswith("undo/transaction/") for call_id in undos)
     for call_id in undos:
         assert read_timeline(cluster, call_id).story.uuid == got.get(call_id.removeprefix("undo/"))

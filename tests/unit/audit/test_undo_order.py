@@ -7,7 +7,7 @@ from epochfence.audit.verify_findings import FindingKind, Proof
 from epochfence.cli._audit_verify import report_proof
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.relations import ORDER
+from epochfence.protocol.conventions.relations import ORDER_LABEL
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.logs.builders import call, compensation, timeout
 from tests.support.logs.memory_archive import MemoryArchive
@@ -15,7 +15,7 @@ from tests.support.logs.memory_archive import MemoryArchive
 
 class Undos(MemoryArchive):
     def begin(self, name, order):
-        self.say(call(call_id=f"undo/{name}", labels={ORDER: order}, max_epochs=2, occurred_at_ms=self.now_ms))
+        self.say(call(call_id=f"undo/{name}", labels={ORDER_LABEL: order}, max_epochs=2, occurred_at_ms=self.now_ms))
         self.say(timeout(1, call_id=f"undo/{name}"))
         return self
 

@@ -10,7 +10,7 @@ from epochfence.calls import BusyError, PersonNeeded
 from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.resource_queue import TicketsAhead
 from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
-from epochfence.protocol.conventions.fleet import QueueJoined, QueueLeft, queue
+from epochfence.protocol.conventions.fleet import QueueJoined, QueueLeft, queue_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -198,7 +198,7 @@ def test_the_tickets_ahead_do_not_depend_on_the_order_of_reading():
 @scenario
 async def test_a_replica_takes_tickets_for_five_seconds_after_it_has_seen_anothers(fleet, seconds, tickets):
     replica = await fleet.replica()
-    ledger = replica.calls.log.ledger(queue("row"))
+    ledger = replica.calls.log.ledger(queue_ledger("row"))
     fleet.tool.replies = [Reply(2)]
     caller = await replica.start("a", resources=["row"])
     await ledger.append(QueueJoined("other", "other"))
@@ -218,7 +218,7 @@ async def test_a_ticket_is_not_overtaken_while_its_call_runs(fleet):
     fleet.tool.replies = [Reply(7.5), Reply(2)]
     await first.start("slow")
     await first.start("a", resources=["row"])
-    await first.calls.log.ledger(queue("row")).append(QueueJoined("slow", "other"))
+    await first.calls.log.ledger(queue_ledger("row")).append(QueueJoined("slow", "other"))
     await second.book("b", resources=["row"])
     assert now() == about(9)
 

@@ -12,12 +12,12 @@ from epochfence.calls.conversations import IS_AWAITED, attach_parent_undo, fetch
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallAwaited, CallTold
+from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
 from epochfence.protocol.events import ToolCall
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, of_type, scenario
 
 NEEDS_A_PERSON = Reply(error=lambda: PersonNeeded("it has shipped"))
-AWAITED = CallAwaited("a", "book", "")
+AWAITED = CallUnreported("a", "book", "")
 NOT_DONE = replace(AWAITED, expects_undo=True)
 
 
@@ -83,11 +83,11 @@ async def test_a_repetition_delivers_the_end_unless_it_is_cancelled(fleet, is_ca
 
 
 def awaited(**note):
-    return replace(AWAITED, note=note)
+    return replace(AWAITED, metadata=note)
 
 
 def told(**note):
-    return CallTold("a", "", note)
+    return CallReported("a", "", note)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def told(**note):
         ([NOT_DONE, AWAITED], True),
         ([AWAITED, NOT_DONE], True),
         ([replace(AWAITED, agent="other/")], False),
-        ([AWAITED, CallTold("a", "", None)], True),
+        ([AWAITED, CallReported("a", "", None)], True),
         ([awaited(path=[]), told(path=[])], False),
         ([awaited(path=[]), told(lost=True)], True),
         ([awaited(path=[]), told(inside=1)], True),

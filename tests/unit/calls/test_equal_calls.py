@@ -8,16 +8,16 @@ from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector, DuplicateIndex, target_digest
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold
+from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, about, now, scenario
 
 
 def request(call_id, seat=b"seat", tool="book", **fields):
-    return CallRequested(call_id, tool, "", target=target_digest(seat), **fields)
+    return CallRequested(call_id, tool, "", request_digest=target_digest(seat), **fields)
 
 
 def left(call_id):
-    return CallAwaited(call_id, "book", "")
+    return CallUnreported(call_id, "book", "")
 
 
 def index_of(entries):
@@ -43,7 +43,7 @@ RERUN = request("rerun", first_run="own")
         ([A, OWN, left("a"), B, RERUN], "a", "", False),
         ([A, left("a"), OWN, left("a")], "a", "a", True),
         ([A, B, left("a"), left("b"), OWN], "ba", "ba", False),
-        ([A, B, left("a"), left("b"), CallTold("b", "", None), OWN], "ba", "a", False),
+        ([A, B, left("a"), left("b"), CallReported("b", "", None), OWN], "ba", "a", False),
         ([request("x", first_run="a"), left("x"), OWN], "x", "x", True),
         ([request("a", parent_id="o"), request("b", tool="mail"), request("c", b"other"), OWN], "", "", False),
     ],

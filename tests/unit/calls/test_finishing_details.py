@@ -12,7 +12,7 @@ from epochfence.calls.monitoring.measurement import RECORDERS
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Escalated, Failed
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import finished_by, is_resent
+from epochfence.protocol.conventions.finishing import is_resent, parse_finished_by
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -60,7 +60,7 @@ async def test_the_log_says_how_a_call_was_finished(fleet, options, reply, ends)
     fleet.tool.replies = [reply]
     assert type(await (await fleet.replica(**options)).book("a")) is Committed
     decisions = [committed.decision for committed in fleet.cluster.decisions()]
-    assert [(finished_by(one), is_resent(one)) for one in decisions if finished_by(one)] == ends
+    assert [(parse_finished_by(one), is_resent(one)) for one in decisions if parse_finished_by(one)] == ends
 
 
 @pytest.mark.parametrize("asker", ["attempt", "caller", "repetition", "recovery"])
@@ -229,7 +229,7 @@ async def test_a_late_answer_is_not_kept_after_the_undo_of_its_inner_calls_has_b
     fleet.tool.replies = [Reply(), Reply(35)]
     under_way = await replica.book("a", execute=outer)
     if is_closed:  # as an older replica does
-        await replica.calls.log.ledger(ledgers.inner(str(to_call_ref(under_way)))).close()
+        await replica.calls.log.ledger(ledgers.nested_calls(str(to_call_ref(under_way)))).close()
     await asyncio.sleep(40)
     assert fleet.seats == seats
 

@@ -252,7 +252,7 @@ def test_the_tickets_of_dead_replicas_delay_one_call_by_a_bounded_time():
             for number in range(100):
                 await (
                     CallLog(connection, "dead", 1_000)
-                    .ledger(fleet.queue(name))
+                    .ledger(fleet.queue_ledger(name))
                     .append(fleet.QueueJoined("x", str(number)))
                 )
             await asyncio.gather(*(call(opened[item % 2], item) for item in range(6)))

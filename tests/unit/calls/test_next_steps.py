@@ -7,7 +7,7 @@ from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure
 from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
 from epochfence.clients.attempt_verdict import AttemptVerdict
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 PLAIN = FinishOptions(is_idempotent=False, has_lookup=False, has_undo=False, settle_ms=5)
 IDEMPOTENT = PLAIN._replace(is_idempotent=True)
@@ -70,17 +70,17 @@ def test_the_next_step_of_an_undo(facts, expected):
 @pytest.mark.parametrize(
     ("options", "tries", "facts", "expected"),
     [
-        (PLAIN, Tries(ending=Ending.TAKEN_BACK), {"has_answer": True}, ("UNDO", None)),
-        (PLAIN, Tries(ending=Ending.ABSENT), {"has_answer": True}, ("CLOSE", None)),
-        (PLAIN, Tries(lands_until_ms=90), {"may_try": True}, ("ASK_A_PERSON", None)),
-        (PLAIN, Tries(), {"has_inner_calls": True}, ("UNDO", None)),
-        (PLAIN, Tries(), {"runs_here": True}, ("WAIT", None)),
-        (IDEMPOTENT, Tries(lands_until_ms=90), {"runs_here": True, "may_try": True}, ("WAIT", None)),
-        (IDEMPOTENT, Tries(runs_until_ms=90), {"may_try": True}, ("RETRY", None)),
-        (IDEMPOTENT, Tries(), {"may_try": True, "has_started": False}, ("CLOSE", None)),
-        (LOOKUP, Tries(), {"runs_here": True, "may_try": True, "found_nothing_ms": 40}, ("LOOK", None)),
-        (LOOKUP, Tries(runs_until_ms=10), {"found_nothing_ms": 40, "look_at_ms": 60}, ("WAIT", 60)),
-        (LOOKUP, Tries(retry_after_ms=90), {}, ("CLOSE", None)),
+        (PLAIN, Attempts(outcome=AttemptOutcome.ROLLED_BACK), {"has_answer": True}, ("UNDO", None)),
+        (PLAIN, Attempts(outcome=AttemptOutcome.NO_EFFECT), {"has_answer": True}, ("CLOSE", None)),
+        (PLAIN, Attempts(lands_until_ms=90), {"may_try": True}, ("ASK_A_PERSON", None)),
+        (PLAIN, Attempts(), {"has_inner_calls": True}, ("UNDO", None)),
+        (PLAIN, Attempts(), {"runs_here": True}, ("WAIT", None)),
+        (IDEMPOTENT, Attempts(lands_until_ms=90), {"runs_here": True, "may_try": True}, ("WAIT", None)),
+        (IDEMPOTENT, Attempts(lease_until_ms=90), {"may_try": True}, ("RETRY", None)),
+        (IDEMPOTENT, Attempts(), {"may_try": True, "has_started": False}, ("CLOSE", None)),
+        (LOOKUP, Attempts(), {"runs_here": True, "may_try": True, "found_nothing_ms": 40}, ("LOOK", None)),
+        (LOOKUP, Attempts(lease_until_ms=10), {"found_nothing_ms": 40, "look_at_ms": 60}, ("WAIT", 60)),
+        (LOOKUP, Attempts(retry_after_ms=90), {}, ("CLOSE", None)),
     ],
 )
 def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
@@ -103,21 +103,26 @@ def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, r
             rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, rules.closes_automatically)
         ]
 
-    assert future(Ending.DROPPED) == [stays, runs_anew, is_closed]
-    assert future(None) == future(Ending.KEPT) == [True, False, False]
-    assert future(Ending.ABSENT) == [False, True, True]
-    assert future(Ending.TAKEN_BACK) == [False, False, False]
+    assert future(AttemptOutcome.DROPPED) == [stays, runs_anew, is_closed]
+    assert future(None) == future(AttemptOutcome.KEPT) == [True, False, False]
+    assert future(AttemptOutcome.NO_EFFECT) == [False, True, True]
+    assert future(AttemptOutcome.ROLLED_BACK) == [False, False, False]
 
 
 def test_only_a_rollback_of_a_dropped_call_changes_an_ending():
-    ended = [Tries(ending=ending, answer_seq=7) for ending in Ending]
-    changes = [(tries.ending, later) for tries in ended for later in Ending if rules.set_outcome(tries, later) != tries]
-    assert changes == [(Ending.DROPPED, Ending.TAKEN_BACK)]
+    ended = [Attempts(outcome=ending, result_seq=7) for ending in AttemptOutcome]
+    changes = [
+        (tries.outcome, later)
+        for tries in ended
+        for later in AttemptOutcome
+        if rules.set_outcome(tries, later) != tries
+    ]
+    assert changes == [(AttemptOutcome.DROPPED, AttemptOutcome.ROLLED_BACK)]
 
 
 def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
-    assert [rules.settled_at_ms(Tries(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
-    assert [rules.deadline_ms(Tries(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
+    assert [rules.settled_at_ms(Attempts(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
+    assert [rules.deadline_ms(Attempts(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
     assert rules.reserved_until_ms(IDEMPOTENT._replace(has_lookup=True), 7) == 0
 
 

@@ -10,7 +10,7 @@ from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.errors import LogError
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.scripted_calls import (
     HANGS,
     Reply,
@@ -64,7 +64,7 @@ async def test_an_open_undo_names_its_forgotten_success_until_its_opening_is_del
     await replica.calls.undo("a", wait=False)
     await pass_time(replica, 100)
     assert (await planner_of(replica).read_call(RollbackCandidate("a"))).state == success
-    delete_opening(replica, undo_id("a"))
+    delete_opening(replica, to_undo_id("a"))
     assert await planner_of(replica).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
 
 

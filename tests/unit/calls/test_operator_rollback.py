@@ -9,7 +9,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.by_an_operator import NO_TOOL, UNFINISHED, OperatorRollback
 from epochfence.clients.operator import Operator
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.shop import scene
 
 HELD = "another call or transaction has got its answer by its key"
@@ -200,7 +200,7 @@ async def test_a_success_that_a_person_has_kept_after_its_undo_failed_is_shown_a
     while not shop.for_a_person():
         await applied(shop)
     operator = Operator(await shop.stack.enter_async_context(shop.cluster.connect()), "ada")
-    assert [found async for found in operator.keep(undo_id(shop.ids[0]))]
+    assert [found async for found in operator.keep(to_undo_id(shop.ids[0]))]
     kept = [("cannot be undone", NotUndoneReason.KEPT_BY_OPERATOR.value)]
     assert [(line.state, line.reason) for line in await (await chosen(shop)).preview()] == kept
     assert (await applied(shop), shop.changed) == (kept, {"a": 1})

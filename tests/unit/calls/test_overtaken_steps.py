@@ -37,7 +37,7 @@ async def keep(replica, call_id):
 
 async def begin_undo_as_older_replica(replica, call_id):
     call = CallRef(call_id, (await replica.calls.log.fetch_state(call_id)).incarnation)
-    await replica.calls.log.ledger(ledgers.undos(call)).append(UndoLeaseEntry("older"), expect=0)
+    await replica.calls.log.ledger(ledgers.undo_leases(call)).append(UndoLeaseEntry("older"), expect=0)
 
 
 @scenario

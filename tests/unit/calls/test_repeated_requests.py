@@ -28,7 +28,7 @@ from epochfence.clients.outcomes import (
     UnderWay,
 )
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import RollbackBegun
+from epochfence.protocol.conventions.ledgers import RollbackStarted
 from epochfence.protocol.events import ToolCall
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, of_type, scenario
 
@@ -149,7 +149,7 @@ async def test_a_key_that_waits_for_an_undo_is_stopped_by_a_rollback_of_its_agen
     fleet.tool.replies = [FAILS]
     await replica.book("a", identity=Key("a"))
     waiting = await replica.start("a", identity=Key("a"))
-    await replica.calls.log.ledger(ledgers.conversation("trip")).append(RollbackBegun("rollback/1", agent))
+    await replica.calls.log.ledger(ledgers.conversation("trip")).append(RollbackStarted("rollback/1", agent))
     (end,) = await asyncio.gather(waiting, return_exceptions=True)
     assert (type(end), fleet.seats) == (kind, seats)
 

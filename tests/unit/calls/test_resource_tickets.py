@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.protocol.conventions.fleet import QueueJoined, queue
+from epochfence.protocol.conventions.fleet import QueueJoined, queue_ledger
 from tests.support.logs.scripted_calls import (
     Reply,
     about,
@@ -23,7 +23,7 @@ async def test_each_dead_ticket_costs_a_second_up_to_five_and_within_the_wait(
     fleet.tool.replies = [Reply(8)]
     await first.start("a", resources=["row"])
     for number in range(tickets):
-        await first.calls.log.ledger(queue("row")).append(QueueJoined(str(number), "dead"))
+        await first.calls.log.ledger(queue_ledger("row")).append(QueueJoined(str(number), "dead"))
     await second.book("b", resources=["row"])
     assert fleet.tool.times == about([0, starts_at])
 

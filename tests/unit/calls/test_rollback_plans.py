@@ -20,9 +20,9 @@ from epochfence.calls.rollback.plan import (
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
-from epochfence.protocol.conventions.holds import OPENER, Holder, Holds, Release
+from epochfence.protocol.conventions.holds import OPENER, Holder, HoldRelease, HoldState
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS, KEY, LINEAGE, OUTER
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, LINEAGE_LABEL, PARENT_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -36,7 +36,7 @@ PART_OF_K = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, "k")
 
 def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
     """A call with the lineage `call_id@1`."""
-    names = {"key": KEY, "outer": OUTER, "lineage": LINEAGE, "claims": CLAIMS}
+    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "lineage": LINEAGE_LABEL, "claims": CLAIMS_LABEL}
     terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
     labels = {names[name]: value for name, value in labels.items()}
     opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
@@ -73,7 +73,7 @@ def one_call(call_id):
 
 
 def released(holder=OPENER, group="rollback", **fields):
-    return Holds(set(), last_release=Release(holder, group, is_last=True), **fields)
+    return HoldState(set(), last_release=HoldRelease(holder, group, is_last=True), **fields)
 
 
 def steps_of(scope, facts):
@@ -192,8 +192,8 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
         ),
         (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": RollbackCandidate("tool")})),
         (rollback(), {"last_released": None}, PendingIO(needs_last_released=True)),
-        (one_call("k"), {"holds": {"k": Holds()}}, PendingIO(override_call_id="k")),
-        (rollback(k=1), {"holds": {"k": Holds({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
+        (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(override_call_id="k")),
+        (rollback(k=1), {"holds": {"k": HoldState({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
     ],
 )
 def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
@@ -214,13 +214,15 @@ def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
     ],
 )
 def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, is_closed, is_released):
-    facts = facts_of(call("k", key="k"), calls={"h": fact}, is_closed={"h@1": is_closed}, holds={"k": Holds({holder})})
+    facts = facts_of(
+        call("k", key="k"), calls={"h": fact}, is_closed={"h@1": is_closed}, holds={"k": HoldState({holder})}
+    )
     assert build_plan(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
 
 
 @pytest.mark.parametrize(("is_closed", "obstacle"), [(False, Blocker(NotUndoneReason.HELD, "h")), (True, None)])
 def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
-    holds = {"k": Holds({HOLDER, Holder("unread")})}
+    holds = {"k": HoldState({HOLDER, Holder("unread")})}
     facts = facts_of(call("k", key="k"), call("h"), is_closed={"k@1": is_closed}, holds=holds)
     assert obstacles_of(rollback(k=1), facts) == {"k": obstacle}
 
@@ -232,10 +234,10 @@ def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
         (rollback(h=3), DONE, released(HOLDER, "other"), "hk"),
         (one_call("h"), DONE, released(HOLDER, "other"), "kh"),
         (rollback(h=3), DONE, released(OPENER, "other"), "h"),
-        (rollback(h=3), DONE, Holds({HOLDER}, is_overridden=True), "h"),
-        (rollback(h=3), DONE, Holds({OPENER, Holder("unread")}), "h"),
-        (rollback(h=3), KEPT, Holds({HOLDER}), "h"),
-        (rollback(h=3), ASKED, Holds({HOLDER}), "h"),
+        (rollback(h=3), DONE, HoldState({HOLDER}, is_undo_forced=True), "h"),
+        (rollback(h=3), DONE, HoldState({OPENER, Holder("unread")}), "h"),
+        (rollback(h=3), KEPT, HoldState({HOLDER}), "h"),
+        (rollback(h=3), ASKED, HoldState({HOLDER}), "h"),
         (RollbackScope(ScopeKind.NESTED_CALLS, "h@1"), DONE, released(HOLDER, "h@1"), "k"),
         (RollbackScope(ScopeKind.NESTED_CALLS, "h@1"), DONE, released(HOLDER, "other"), ""),
     ],
@@ -249,12 +251,12 @@ def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, stat
 @pytest.mark.parametrize(
     ("found", "holds", "reasons"),
     [
-        (call("k", key="k"), Holds({OPENER, HOLDER}), ["HELD_BY_ITS_OPENER"]),
-        (call("k", key="k"), Holds({HOLDER}), ["HELD"]),
-        (call("k", key="k"), Holds(is_overridden=True), []),
+        (call("k", key="k"), HoldState({OPENER, HOLDER}), ["HELD_BY_ITS_OPENER"]),
+        (call("k", key="k"), HoldState({HOLDER}), ["HELD"]),
+        (call("k", key="k"), HoldState(is_undo_forced=True), []),
         (call("k", key="k", has_undo=False), None, ["NO_UNDO"]),
-        (call("k", KEPT, key="k"), Holds(), ["KEPT_BY_A_PERSON"]),
-        (call("k", ASKED, key="k"), Holds(), []),
+        (call("k", KEPT, key="k"), HoldState(), ["KEPT_BY_A_PERSON"]),
+        (call("k", ASKED, key="k"), HoldState(), []),
         (call("k", KEPT), None, []),
     ],
 )

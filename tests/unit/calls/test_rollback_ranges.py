@@ -12,8 +12,14 @@ from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.rollback.reused_ids import find_opening_record
 from epochfence.calls.rollback.rollbacks import RollbackRange, find_first_requests, to_listed_call
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, CallWaits, RollbackBegun, TurnMark
-from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.conventions.ledgers import (
+    CallRequested,
+    CallRolledBack,
+    CallWaiting,
+    RollbackStarted,
+    TurnMark,
+)
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from tests.support.logs.scripted_calls import HANGS, scenario
 
 
@@ -36,9 +42,9 @@ def test_another_replica_reads_the_whole_range():
 @pytest.mark.parametrize(
     ("call_id", "tool", "labels", "belongs"),
     [
-        ("a", "book", {CONVERSATION: "trip"}, True),
-        ("a", "mail", {CONVERSATION: "trip"}, False),
-        ("step/a", "book", {CONVERSATION: "other"}, False),
+        ("a", "book", {CONVERSATION_LABEL: "trip"}, True),
+        ("a", "mail", {CONVERSATION_LABEL: "trip"}, False),
+        ("step/a", "book", {CONVERSATION_LABEL: "other"}, False),
         ("step/a", "book", {}, True),
         ("key/a", "book", {}, False),
     ],
@@ -60,7 +66,7 @@ async def test_a_kept_call_keeps_its_reruns_and_all_their_inner_calls(fleet):
     kept = request("a"), request("rerun", first_run="a"), request("i", parent_id="rerun"), request("j", parent_id="i")
     rollbacks = await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
     chosen = await rollbacks.select("trip", "a")
-    await enter(replica, request("later"), CallTakenBack("c", "book", ""))
+    await enter(replica, request("later"), CallRolledBack("c", "book", ""))
     scope = await rollbacks.load_scope(chosen)
     assert [(listed.call_id, listed.may_have_undo_call) for listed in scope.listed] == [("b", False), ("c", True)]
 
@@ -78,7 +84,7 @@ async def test_the_conversation_of_another_agent_is_unknown(fleet):
 @pytest.mark.parametrize(("between", "earlier"), [("bb", ["first", "second"]), ("a", ["second"])])
 @scenario
 async def test_the_notes_of_a_rollback_count_until_one_of_its_calls_is_repeated(fleet, between, earlier):
-    first, *later = (RollbackBegun(call_id, "") for call_id in ("first", "second", "own"))
+    first, *later = (RollbackStarted(call_id, "") for call_id in ("first", "second", "own"))
     rollbacks = await enter(await fleet.replica(), request("a"), first, *map(request, between), *later)
     assert (await rollbacks.load_scope(await rollbacks.select("trip", None), "own")).earlier_rollbacks == earlier
 
@@ -88,10 +94,10 @@ async def test_the_notes_of_a_rollback_count_until_one_of_its_calls_is_repeated(
     [
         (False, [], True, False),
         (True, [], True, True),
-        (True, [TurnMark("turn", "", run="new")], True, False),
-        (True, [TurnMark("turn", "", run="new")], False, True),
-        (False, [CallWaits("book", "")], False, False),
-        (False, [request("b", "other/"), RollbackBegun("foreign", "other/")], False, True),
+        (True, [TurnMark("turn", "", run_id="new")], True, False),
+        (True, [TurnMark("turn", "", run_id="new")], False, True),
+        (False, [CallWaiting("book", "")], False, False),
+        (False, [request("b", "other/"), RollbackStarted("foreign", "other/")], False, True),
     ],
 )
 @scenario

@@ -18,8 +18,8 @@ from epochfence.calls.undoing import rules as undo_rules
 from epochfence.calls.undoing.rules import LeaseState, UndoStage
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
-from epochfence.protocol.conventions.relations import CONVERSATION
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 from tests.support.logs.scripted_calls import (
     play,
@@ -37,16 +37,16 @@ LOOKUP = PLAIN._replace(has_lookup=True)
 @pytest.mark.parametrize(
     ("options", "tries", "facts", "limit_ms", "actions"),
     [
-        (PLAIN, Tries(runs_until_ms=100), {}, 2_100, "WAIT UNDO"),
-        (PLAIN, Tries(runs_until_ms=100), {"has_started": False}, 2_100, "WAIT CLOSE"),
-        (IDEMPOTENT, Tries(runs_until_ms=100), {}, 5_100, "WAIT UNDO"),
-        (IDEMPOTENT, Tries(runs_until_ms=100), {"may_try": True, "has_tried": True}, 2_100, "WAIT RETRY"),
-        (IDEMPOTENT, Tries(), {"may_try": True, "opened_ms": 7}, 23 * HOUR_MS + 7, "RETRY UNDO"),
-        (IDEMPOTENT, Tries(retry_after_ms=100), {"may_try": True, "try_at_ms": 50}, 100, "WAIT RETRY"),
-        (IDEMPOTENT, Tries(retry_after_ms=50), {"may_try": True, "try_at_ms": 100}, 100, "WAIT RETRY"),
-        (LOOKUP, Tries(retry_after_ms=100), {"may_try": True}, 100, "WAIT RERUN"),
-        (LOOKUP, Tries(lands_until_ms=100), {"look_at_ms": 200, "asked_ms": 99}, 100, "WAIT LOOK"),
-        (LOOKUP, Tries(lands_until_ms=100), {"look_at_ms": 200, "asked_ms": 100}, 200, "WAIT LOOK"),
+        (PLAIN, Attempts(lease_until_ms=100), {}, 2_100, "WAIT UNDO"),
+        (PLAIN, Attempts(lease_until_ms=100), {"has_started": False}, 2_100, "WAIT CLOSE"),
+        (IDEMPOTENT, Attempts(lease_until_ms=100), {}, 5_100, "WAIT UNDO"),
+        (IDEMPOTENT, Attempts(lease_until_ms=100), {"may_try": True, "has_tried": True}, 2_100, "WAIT RETRY"),
+        (IDEMPOTENT, Attempts(), {"may_try": True, "opened_ms": 7}, 23 * HOUR_MS + 7, "RETRY UNDO"),
+        (IDEMPOTENT, Attempts(retry_after_ms=100), {"may_try": True, "try_at_ms": 50}, 100, "WAIT RETRY"),
+        (IDEMPOTENT, Attempts(retry_after_ms=50), {"may_try": True, "try_at_ms": 100}, 100, "WAIT RETRY"),
+        (LOOKUP, Attempts(retry_after_ms=100), {"may_try": True}, 100, "WAIT RERUN"),
+        (LOOKUP, Attempts(lands_until_ms=100), {"look_at_ms": 200, "asked_ms": 99}, 100, "WAIT LOOK"),
+        (LOOKUP, Attempts(lands_until_ms=100), {"look_at_ms": 200, "asked_ms": 100}, 200, "WAIT LOOK"),
     ],
 )
 def test_the_step_for_a_doubt_changes_at_its_limit(options, tries, facts, limit_ms, actions):
@@ -56,7 +56,7 @@ def test_the_step_for_a_doubt_changes_at_its_limit(options, tries, facts, limit_
 
 
 def test_an_empty_lookup_counts_only_from_the_last_moment_at_which_a_request_can_land():
-    doubts = [FinishingInputs(Tries(lands_until_ms=100), 200, last_empty_lookup_ms=at_ms) for at_ms in (99, 100)]
+    doubts = [FinishingInputs(Attempts(lands_until_ms=100), 200, last_empty_lookup_ms=at_ms) for at_ms in (99, 100)]
     assert [rules.next_step(LOOKUP, doubt).action for doubt in doubts] == [
         FinishingAction.LOOKUP,
         FinishingAction.CLOSE,
@@ -64,13 +64,13 @@ def test_an_empty_lookup_counts_only_from_the_last_moment_at_which_a_request_can
 
 
 def test_a_takeover_needs_an_open_call_that_is_younger_than_23_hours():
-    tries = Tries(runs_until_ms=7)
+    tries = Attempts(lease_until_ms=7)
     assert [rules.takeover_ms(tries, age_ms=23 * HOUR_MS + more) for more in (-1, 0)] == [7, None]
-    assert rules.takeover_ms(replace(tries, ending=Ending.DROPPED), age_ms=0) is None
+    assert rules.takeover_ms(replace(tries, outcome=AttemptOutcome.DROPPED), age_ms=0) is None
 
 
 def test_an_older_attempt_shortens_no_time_and_ends_nothing():
-    tries = Tries(2, runs_until_ms=100, lands_until_ms=100, retry_after_ms=100)
+    tries = Attempts(2, lease_until_ms=100, lands_until_ms=100, retry_after_ms=100)
     assert (
         rules.renew_lease(tries, 99)
         == rules.extend_landing_time(tries, 99)
@@ -78,12 +78,12 @@ def test_an_older_attempt_shortens_no_time_and_ends_nothing():
         == tries
     )
     assert rules.mark_refused(tries, 1) == rules.mark_dropped(tries, 1) == tries
-    assert rules.start_attempt(tries, 200, settle_ms=5) == Tries(3, 200, 105)
+    assert rules.start_attempt(tries, 200, settle_ms=5) == Attempts(3, 200, 105)
 
 
-@pytest.mark.parametrize("ending", Ending)
+@pytest.mark.parametrize("ending", AttemptOutcome)
 def test_no_attempt_changes_an_ended_call(ending):
-    tries = Tries(ending=ending)
+    tries = Attempts(outcome=ending)
     assert rules.start_attempt(tries, 1, 1) == rules.renew_lease(tries, 1) == tries
     assert rules.extend_landing_time(tries, 1) == rules.end_attempt(tries, 1, 1) == tries
 
@@ -98,13 +98,13 @@ def test_leases_and_pauses_have_bounds():
 
 @pytest.mark.parametrize(("key", "stage"), [("first", UndoStage.FINAL), ("of a late answer", UndoStage.IMMEDIATE)])
 def test_the_lease_of_an_undo_ends_at_its_time_and_passes_its_doubt_on(key, stage):
-    newest = UndoLeaseEntry("first", UndoStage.IMMEDIATE, doubt_until_ms=7, runs_until_ms=100)
+    newest = UndoLeaseEntry("first", UndoStage.IMMEDIATE, doubt_until_ms=7, lease_until_ms=100)
     states = [undo_rules.evaluate_lease(newest, key, stage, now_ms) for now_ms in (99, 100)]
     assert [(state, entry.doubt_until_ms) for state, entry in states] == [(LeaseState.TAKEN, 7), (LeaseState.FREE, 7)]
 
 
 def test_the_report_of_a_failed_undo_is_awaited_for_ten_seconds():
-    failed = UndoLeaseEntry(failed_try=5, failed_ms=100)
+    failed = UndoLeaseEntry(failed_attempt_seq=5, failed_at_ms=100)
     assert undo_rules.is_failure_report_pending(failed, 5, 10_099)
     assert not undo_rules.is_failure_report_pending(failed, 5, 10_100)
     assert not undo_rules.is_failure_report_pending(failed, 6, 100)
@@ -164,7 +164,7 @@ def test_the_watchdog_allows_for_a_long_settle_and_for_the_last_attempt():
     [
         ({"n" * MAX_LABEL_NAME_BYTES: ""}, {"é".ljust(MAX_LABEL_NAME_BYTES, "n"): ""}),
         ({"n": "v" * MAX_LABEL_BYTES}, {"n": "é".ljust(MAX_LABEL_BYTES, "v")}),
-        ({}, {CONVERSATION: ""}),
+        ({}, {CONVERSATION_LABEL: ""}),
     ],
 )
 def test_the_limits_of_a_label(allowed, refused):

@@ -17,16 +17,16 @@ from epochfence.clients.outcomes import (
     Escalated,
     Kept,
 )
-from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
+from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
-    CallAwaited,
     CallRef,
     CallRequested,
+    CallUnreported,
     TurnMark,
     UndoLeaseEntry,
 )
-from epochfence.protocol.conventions.relations import KEY, KEY_RUN, OUTER
+from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, PARENT_LABEL
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -45,21 +45,21 @@ async def test_a_refusal_holds_up_to_its_epoch_and_only_a_later_one_replaces_it(
     for epoch, reason in [(2, "old"), (3, "new"), (3, "again"), (2, "stale")]:
         await log.record_undo_refusal(FIRST, epoch, reason)
     assert [await log.fetch_undo_refusal(Escalated(*FIRST, epoch)) for epoch in (2, 3, 4)] == ["new", "new", None]
-    await log.ledger(ledgers.undos(FIRST)).append(UndoLeaseEntry(refused="of an older release"))
+    await log.ledger(ledgers.undo_leases(FIRST)).append(UndoLeaseEntry(refusal_reason="of an older release"))
     assert await log.fetch_undo_refusal(Escalated(*FIRST, 9)) == "of an older release"
 
 
 @scenario
 async def test_a_refusal_keeps_the_lease_that_overtakes_it(fleet):
     replica = await fleet.replica()
-    leases = replica.calls.log.ledger(ledgers.undos(FIRST))
-    replica.delay(to_ledger(ledgers.undos(FIRST).name), 2)
+    leases = replica.calls.log.ledger(ledgers.undo_leases(FIRST))
+    replica.delay(to_ledger(ledgers.undo_leases(FIRST).name), 2)
     refusing = asyncio.create_task(replica.calls.log.record_undo_refusal(FIRST, 2, "shipped"))
     await asyncio.sleep(1)
-    await leases.append(UndoLeaseEntry("key", runs_until_ms=7))
+    await leases.append(UndoLeaseEntry("key", lease_until_ms=7))
     await refusing
     assert await leases.fetch_newest_entry() == UndoLeaseEntry(
-        "key", runs_until_ms=7, refused="shipped", refused_epoch=2
+        "key", lease_until_ms=7, refusal_reason="shipped", refused_epoch=2
     )
 
 
@@ -94,7 +94,11 @@ async def test_a_key_that_has_moved_on_inherits_nothing_from_its_first_run(fleet
     await advance_newest_run(replica.calls.log, "a", 1)
     outcome = await replica.book("a", identity=Key("a"))
     opening = await replica.calls.log.fetch_tool_call(*to_call_ref(outcome))
-    assert (opening.idempotency_key, opening.labels[KEY], opening.labels[KEY_RUN]) == (build_run_id("a", 1), "a", "1")
+    assert (opening.idempotency_key, opening.labels[KEY_LABEL], opening.labels[KEY_RUN_LABEL]) == (
+        build_run_id("a", 1),
+        "a",
+        "1",
+    )
 
 
 @scenario
@@ -110,7 +114,7 @@ async def test_a_takeover_records_the_use_of_a_key_for_its_dead_opener(fleet):
 
 @pytest.mark.parametrize(
     ("retention_ms", "remembered_ms", "forgets"),
-    [(60_000, 60_000, True), (UNTIL_ARCHIVED_MS, ARCHIVED_AFTER_MS, False)],
+    [(60_000, 60_000, True), (RETAIN_UNTIL_ARCHIVED_MS, MIN_ARCHIVE_AGE_MS, False)],
 )
 def test_the_memory_of_the_log_is_trusted_only_after_it_has_named_its_retention(retention_ms, remembered_ms, forgets):
     async def check(fleet):
@@ -131,7 +135,7 @@ async def test_a_conversation_is_kept_although_the_log_was_not_expected_to_forge
     conversation = ledgers.conversation("trip")
     ledger = replica.calls.log.ledger(conversation)
     await ledger.append(TurnMark("a", ""))
-    await asyncio.sleep(conversation.rests_ms / 1000)
+    await asyncio.sleep(conversation.min_keep_ms / 1000)
     await replica.calls.log.fetch_state("other")
     assert await ledger.fetch_newest_entry() == TurnMark("a", "")
 
@@ -159,10 +163,10 @@ async def test_the_inner_call_of_a_continued_run_names_the_run_that_has_asked(fl
     ledger = replica.calls.log.ledger(ledgers.conversation("trip"))
     assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 2)] == [
         CallRequested(build_run_id("a", 1), "book", "", first_run="a"),
-        CallRequested("inner", "book", "", "a", note={"inside": 1}),
-        CallAwaited("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
+        CallRequested("inner", "book", "", "a", metadata={"inside": 1}),
+        CallUnreported("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
     ]
-    assert (await replica.calls.calls_of("trip"))[-1].call.labels[OUTER] == "a"
+    assert (await replica.calls.calls_of("trip"))[-1].call.labels[PARENT_LABEL] == "a"
 
 
 @pytest.mark.parametrize("keyed", [True, False])
@@ -172,7 +176,7 @@ async def test_a_call_that_follows_an_undo_is_entered_for_later_undos(fleet, key
     fleet.tool.replies = [FAILS]
     await replica.book("a", identity=Key("a"))
     outcome = await replica.book("a", identity=Key("a" if keyed else "b"))
-    ledger = replica.calls.log.ledger(ledgers.equal(*compute_target(replica.tool, b"a")))
+    ledger = replica.calls.log.ledger(ledgers.equal_calls(*compute_target(replica.tool, b"a")))
     assert await ledger.fetch_newest_entry() == ledgers.EqualCall(outcome.call_id)
 
 

@@ -15,7 +15,7 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.events import ToolCall
 from tests.support.logs.scripted_calls import (
     REFUSES,
@@ -132,7 +132,7 @@ async def test_a_key_that_is_released_waits_a_limited_time_for_its_undo_to_open(
 
     replica = await fleet.replica(wait_timeout_ms=5_000)
     await replica.book("holder", execute=hold)
-    replica.delay(of_type(ToolCall, call_id=undo_id("a"), tool="book"), seconds)
+    replica.delay(of_type(ToolCall, call_id=to_undo_id("a"), tool="book"), seconds)
     undoing = asyncio.create_task(replica.calls.undo("holder"))
     await asyncio.sleep(1)
     end, _ = await asyncio.gather(replica.book("a", identity=Key("a")), undoing, return_exceptions=True)

@@ -10,7 +10,7 @@ from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_
 from epochfence.calls.turn_order import TurnOrder, validate_turn_id
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, RollbackBegun, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, RollbackStarted, TurnMark
 from tests.support.logs.scripted_calls import scenario
 
 
@@ -19,7 +19,7 @@ def turn(name, after=None, **fields):
 
 
 def call(call_id="x", **note):
-    return CallRequested(call_id, "book", "", note=note)
+    return CallRequested(call_id, "book", "", metadata=note)
 
 
 def order_of(entries):
@@ -32,7 +32,7 @@ def of_other_agent(entry):
 
 A, B, END_OF_A = turn("a"), turn("b"), turn("a", is_end=True)
 BY_MODEL = call(path=[])
-UNDO = CallTakenBack("x", "book", "")
+UNDO = CallRolledBack("x", "book", "")
 REQUESTS_AFTER_A = {
     "a model's call after the end": ([A, END_OF_A, BY_MODEL], {3}),
     "a program's call after the end": ([A, END_OF_A, call()], set()),
@@ -45,8 +45,8 @@ REQUESTS_AFTER_A = {
     "a late call of an older turn": ([B, A, call(turn_id="b", declared=True)], set()),
     "another agent's turn": ([A, of_other_agent(B), call()], set()),
     "another agent's call": ([A, B, of_other_agent(call())], set()),
-    "adopted by a later turn": ([A, call(), call("y"), turn("b", adopts=("x",))], {2}),
-    "adopted by the kept turn": ([B, call(), turn("a", adopts=("x",)), turn("b", "a")], set()),
+    "adopted by a later turn": ([A, call(), call("y"), turn("b", adopted_call_ids=("x",))], {2}),
+    "adopted by the kept turn": ([B, call(), turn("a", adopted_call_ids=("x",)), turn("b", "a")], set()),
     "repeated by the kept turn": ([A, B, call(), call(turn_id="a")], set()),
     "repeated by a later turn": ([A, call(), B, call()], {4}),
     "undone before the kept turn": ([turn("b", "a"), call(), UNDO, A], set()),
@@ -99,14 +99,14 @@ def test_zero_is_a_turn_id_unlike(unfit):
 async def test_a_superseded_request_is_dropped_wherever_the_reading_begins(fleet, after):
     ledger = (await fleet.replica()).calls.log.ledger(ledgers.conversation("trip"))
     old, new = call(run="old"), call(run="new")
-    for entry in (turn("a", run="old"), old, turn("b", run="new"), call(), old, new, of_other_agent(old)):
+    for entry in (turn("a", run_id="old"), old, turn("b", run_id="new"), call(), old, new, of_other_agent(old)):
         head = await ledger.append(entry)
     valid = await read_valid_records(ledger, head, after, "", None)
     assert [entry.number for entry in valid] == [number for number in range(after + 1, 8) if number != 5]
 
 
 @pytest.mark.parametrize(
-    ("between", "is_superseded"), [(B, False), (turn("b", run="new"), True), (RollbackBegun("r", "", True), True)]
+    ("between", "is_superseded"), [(B, False), (turn("b", run_id="new"), True), (RollbackStarted("r", "", True), True)]
 )
 @scenario
 async def test_a_run_writes_its_end_only_while_it_is_current(fleet, between, is_superseded):
@@ -124,7 +124,7 @@ async def test_a_run_writes_its_end_only_while_it_is_current(fleet, between, is_
 async def test_a_run_is_superseded_although_its_conversation_was_forgotten(fleet):
     log, run = (await fleet.replica()).calls.log, ExclusiveRun()
     await run.begin(log, "trip", A)
-    await asyncio.sleep(ledgers.conversation("trip").rests_ms / 1000 + ledgers.KEEP_WHILE_OPEN_MS / 1000 + 120)
+    await asyncio.sleep(ledgers.conversation("trip").min_keep_ms / 1000 + ledgers.OPEN_CALL_KEEP_MS / 1000 + 120)
     await log.fetch_state("other")
     assert (await ExclusiveRun().begin(log, "trip", B)).count == 1
     with pytest.raises(SupersededError):

@@ -15,8 +15,8 @@ from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.relations import CONVERSATION, order_of
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, parse_undo_order
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.logs.builders import result
 from tests.support.logs.scripted_calls import (
@@ -56,7 +56,11 @@ async def test_the_undo_of_a_success_has_its_values_and_a_higher_token(fleet):
     labels = (
         await replica.calls.log.fetch_tool_call(*to_call_ref(await replica.calls.log.fetch_state("undo/a")))
     ).labels
-    assert (labels["user"], labels[CONVERSATION], order_of(labels)[:2]) == ("ada", "trip", (success.incarnation, 1))
+    assert (labels["user"], labels[CONVERSATION_LABEL], parse_undo_order(labels)[:2]) == (
+        "ada",
+        "trip",
+        (success.incarnation, 1),
+    )
 
 
 @pytest.mark.parametrize(
@@ -146,7 +150,7 @@ async def test_a_rollback_waits_only_once_for_a_tool_that_nobody_has(fleet):
     assert (len(report.not_undone), now()) == (2, about(10))
 
 
-@pytest.mark.parametrize(("seats", "remark"), [([], Why.INNER_NO_UNDO), (["shipped"], Why.REFUSED)])
+@pytest.mark.parametrize(("seats", "remark"), [([], ReasonCode.NESTED_NO_UNDO), (["shipped"], ReasonCode.REFUSED)])
 @scenario
 async def test_the_refusal_of_an_outer_call_names_its_own_calls_and_the_deepest_cause(fleet, seats, remark):
     async def undo(effect):

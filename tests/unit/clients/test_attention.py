@@ -10,7 +10,7 @@ from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotC
 from epochfence.clients.attention import fetch_summary, with_all_clear
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.stories import State, state_of_record
 from epochfence.testing import MemoryCluster, run
@@ -64,7 +64,7 @@ def test_the_function_gets_tool_conversation_cause_and_command_once(caplog):
 
 def test_a_tool_without_an_undo_is_not_logged_as_a_failing_undo(caplog):
     async def has_none(run):
-        raise NotCompensated(Why.NO_UNDO.value)
+        raise NotCompensated(ReasonCode.NO_UNDO.value)
 
     async def scene():
         async with shop() as (cluster, connection, planner), compensator(connection, "charge", has_none):

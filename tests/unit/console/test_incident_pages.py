@@ -43,7 +43,7 @@ def open_call(archive, call_id, tool="shop/charge", max_epochs=2):
 
 
 def fail_undo(archive, names, why, detail):
-    archive.say(compensation(2, Outcome.FAILED, event_id=remarks.event_id(why, "0" * 32, detail), **names))
+    archive.say(compensation(2, Outcome.FAILED, event_id=remarks.build_event_id(why, "0" * 32, detail), **names))
 
 
 @pytest.fixture(scope="module")

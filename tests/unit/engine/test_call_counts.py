@@ -132,9 +132,9 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
             committed = task.on_commit()
             standing.on_commit(committed.table_changes, committed.escalated)
             recount.decided += committed.decision_counts
-            forgotten += len(committed.table_changes.forgotten)
+            forgotten += len(committed.table_changes.expired)
             recount.table.update(committed.table_changes.changed)
-            for call_id in committed.table_changes.forgotten:
+            for call_id in committed.table_changes.expired:
                 recount.table.pop(call_id, None)
         assert recount.counted(standing) == recount.recounted()
         assert standing.count_needing_operator_by_tool().total() == recount.escalated_in_the_audit()

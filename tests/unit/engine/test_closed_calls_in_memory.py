@@ -12,7 +12,7 @@ from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
-from epochfence.protocol.ledgers import is_ledger_key, request
+from epochfence.protocol.ledgers import build_ledger_request, is_ledger_key
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import encode_record
@@ -25,9 +25,11 @@ CLOSED = Log(call(), result(1)).record
 
 def next_event(chance, partition, now_ms):
     name = str(chance.randrange(25))
-    record = partition.record(name)
+    record = partition.get_record(name)
     if chance.random() < 0.2:
-        return request("", name[:1], "append", b"", None, chance.choice([0, 0, 3_000, 30_000]), "test", now_ms)
+        return build_ledger_request(
+            "", name[:1], "append", b"", None, chance.choice([0, 0, 3_000, 30_000]), "test", now_ms
+        )
     if record is None:
         return call(call_id=name, occurred_at_ms=now_ms)
     same = {"call_id": name, "incarnation": record.incarnation}
@@ -42,7 +44,7 @@ def started(plain):
     for call_id in sorted(plain.calls):
         table.put(plain.calls[call_id], encode_record(plain.calls[call_id]))
     packed.calls = dict(plain.calls)
-    packed.keep_closed_in(table)
+    packed.attach_closed_store(table)
     return packed, table
 
 
@@ -58,12 +60,12 @@ def test_it_decides_and_forgets_as_whole_records_do(seed):
             assert packed.decide(*said) == plain.decide(*said)
         then = Parameters(retention_ms=chance.choice([0, 1, 2**62]) if chance.random() < 0.05 else 5_000)
         ended, wanted = packed.end_transaction(None, then), plain.end_transaction(None, then)
-        assert (ended.changed, sorted(ended.forgotten)) == (wanted.changed, sorted(wanted.forgotten))
-        forgotten.update(map(is_ledger_key, ended.forgotten))
+        assert (ended.changed, sorted(ended.expired)) == (wanted.changed, sorted(wanted.expired))
+        forgotten.update(map(is_ledger_key, ended.expired))
         table.stage(ended, [])
         is_aborted = chance.random() < 0.2
         for part in (table, packed, plain):
-            part.undo() if is_aborted else part.commit()
+            part.abort() if is_aborted else part.commit()
         closed = {key: record for key, record in plain.calls.items() if record.closed_at_ms is not None}
         assert {record.call_id: record for record in table.iter_records()} == closed
         assert packed.calls.keys() == plain.calls.keys() - closed.keys()
@@ -84,15 +86,15 @@ def test_calls_with_the_same_hash_are_told_apart():
         for call_id in "abcd":
             table.put(replace(CLOSED, call_id=call_id))
         table.remove("b")
-        assert [table.recall(call_id) is not None for call_id in "abcde"] == [True, False, True, True, False]
-        assert table.recall("a").call_id == "a"
+        assert [table.get_record(call_id) is not None for call_id in "abcde"] == [True, False, True, True, False]
+        assert table.get_record("a").call_id == "a"
 
 
 def test_a_repair_may_give_a_call_an_earlier_time():
     table = MemoryTable()
     for closed_at_ms in (10**9, 5):
         table.put(replace(CLOSED, closed_at_ms=closed_at_ms))
-    assert (table.due(6), table.closed_count) == ([(5, "7")], 1)
+    assert (table.list_closed_before(6), table.closed_count) == ([(5, "7")], 1)
 
 
 def test_a_closed_call_needs_little_more_than_its_bytes():
@@ -114,7 +116,7 @@ def test_its_memory_stays_level_while_calls_come_and_go():
     try:
         for second in range(60):
             closed = [replace(CLOSED, call_id=f"{second}/{n}", closed_at_ms=second * 1_000 + n) for n in range(100)]
-            forgotten = [call_id for _, call_id in table.due((second - 10) * 1_000)]
+            forgotten = [call_id for _, call_id in table.list_closed_before((second - 10) * 1_000)]
             table.stage(TableChanges({one.call_id: one for one in closed}, forgotten), [])
             table.commit()
             used.append(tracemalloc.get_traced_memory()[0])
@@ -133,4 +135,4 @@ def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
     log.write_table_row(0, b"8", encode_record(replace(CLOSED, call_id="8")))
     log.commit()
     state = start(log).state
-    assert (list(state.partition.calls), state.partition.record("8").call_id, state.call_count) == (["7"], "8", 2)
+    assert (list(state.partition.calls), state.partition.get_record("8").call_id, state.call_count) == (["7"], "8", 2)

@@ -46,7 +46,7 @@ def test_a_record_that_is_none_ends_the_process_and_the_next_start_does_not_beli
     (closed,) = (key for key in store.values if key[4:5] == b"c")
     store.values[closed] = b"damaged"
     with pytest.raises(StoreError, match="The next start fills it"):
-        table.recall("7")
+        table.get_record("7")
     assert StoredTable(0, store, DECODER).read_checkpoint() is None
 
 
@@ -56,14 +56,14 @@ def test_a_start_finds_the_closed_calls_with_an_effect_that_may_still_stand() ->
     assert log.record.closed_at_ms is not None
     stored.fill([(b"7", encode_record(log.record)), (CHECKPOINT_KEY, checkpoint)])
     assert list(stored.iter_lingering_calls()) == [log.record]
-    assert stored.recall("7") == log.record
+    assert stored.get_record("7") == log.record
     log.say(timeout(2, Cause.OPERATOR))
     log.say(compensation(3))
     stored.stage(
         TableChanges({"7": log.record}, []), [(b"", None), (b"7", encode_record(log.record)), (b"", checkpoint)]
     )
     stored.commit()
-    assert stored.recall("7") == log.record
+    assert stored.get_record("7") == log.record
     assert list(stored.iter_lingering_calls()) == []
 
 

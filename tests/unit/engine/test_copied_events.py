@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.mirrored_events import find_copy_evidence
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.wire.codec import event_decoders
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive
@@ -12,7 +12,7 @@ from tests.support.logs.memory_archive import MemoryArchive
 @pytest.mark.parametrize(
     ("events", "sign"),
     [
-        ([call(), timeout(1), question_event("q", "7", "agent", 0)], None),
+        ([call(), timeout(1), build_state_query_event("q", "7", "agent", 0)], None),
         ([call(), call(), result(1), result(1, incarnation=5)], None),
         ([call(), result(1, call_id="of an earlier log")], None),
         ([call(), result(1, incarnation=3)], "the call at offset 0 has an answer that names offset 3"),

@@ -7,7 +7,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.settings import Settings
 from tests.support.logs.both_paths import BothPaths, arrived
@@ -20,11 +20,11 @@ def undo(execution_id, epoch=2):
 
 
 def done():
-    return compensation(2, event_id=new_id(f"{Why.BY_HAND}\nann"), execution_id=new_id())
+    return compensation(2, event_id=new_id(f"{ReasonCode.UNDONE_BY_HAND}\nann"), execution_id=new_id())
 
 
 def keep():
-    return compensation(2, event_id=new_id(f"{Why.KEPT}\nbob"), execution_id="kept")
+    return compensation(2, event_id=new_id(f"{ReasonCode.KEPT}\nbob"), execution_id="kept")
 
 
 HISTORIES = {

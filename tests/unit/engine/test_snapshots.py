@@ -17,7 +17,7 @@ from epochfence.log.snapshots import fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.protocol.partition import Partition
-from epochfence.protocol.snapshot import RETRIES_IN_A_ROW, SnapshotEntry
+from epochfence.protocol.snapshot import MAX_CONSECUTIVE_RETRY_MARKS, SnapshotEntry
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.replay.sealed_runs import DecisionReader
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
@@ -70,7 +70,7 @@ class RandomLog:
     def _event(self, now_ms):
         choice = self._random.choice
         call_id, name = f"call {now_ms // 8 + choice(range(5))}", str(self._random.random())
-        record = self._partition.record(call_id)
+        record = self._partition.get_record(call_id)
         if record is None:
             terms = choice([Policy.COMPENSATE, Policy.REPLAY]), choice([Orphans.COMPENSATE, Orphans.REPORT])
             return ToolCall(name, call_id, "book", b"a", "key", 9, *terms, choice([2, 4]), "r", "s", now_ms)
@@ -146,7 +146,11 @@ def test_the_entry_of_a_stuck_undo_does_not_grow():
     entry = SnapshotEntry("book", 0, [1, 2])
     for seq in range(3, 1_003):
         entry.add(-seq)
-    assert (len(entry.seqs), entry.seqs[-1], entry.omitted) == (2 + RETRIES_IN_A_ROW, 1_002, 1_000 - RETRIES_IN_A_ROW)
+    assert (len(entry.seqs), entry.seqs[-1], entry.omitted) == (
+        2 + MAX_CONSECUTIVE_RETRY_MARKS,
+        1_002,
+        1_000 - MAX_CONSECUTIVE_RETRY_MARKS,
+    )
 
 
 @pytest.mark.parametrize(

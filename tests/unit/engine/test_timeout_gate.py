@@ -5,7 +5,7 @@ import pytest
 from epochfence.engine.merge import Merge
 from epochfence.engine.timeout_gate import InputEnd, TimeoutGate
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import NoLookup, encode_event, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
@@ -55,7 +55,7 @@ def test_a_timeout_keeps_its_place_among_hidden_results_while_other_events_go_on
         (builders.timeout(1), "compensations", False),
         (builders.timeout(2), "compensations", True),
         (builders.timeout(2), "results", True),
-        (question_event("q", "7", "planner", 0), "results", False),
+        (build_state_query_event("q", "7", "planner", 0), "results", False),
     ],
 )
 def test_a_timeout_waits_only_for_inputs_that_can_answer_its_epoch(event, hidden, waits):

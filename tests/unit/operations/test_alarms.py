@@ -10,8 +10,8 @@ from epochfence.operations import watch as alarms
 from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_webhooks import NotTakenError, encode_alert_json
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.relations import undo_id
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Cause
 from tests.support.logs.doubts import Doubt, escalated
 from tests.support.logs.memory_archive import MemoryArchive
@@ -40,7 +40,7 @@ def test_a_late_answer_that_the_fence_keeps_gives_an_all_clear_on_request(all_cl
     log, pager = MemoryArchive(), Pager()
     call, watching = escalated(log, "7", finishes=True), watcher(log, pager, all_clear=all_clear)
     watching.poll()
-    call.succeeds(FinishedBy.LATE_ANSWER).times_out(2, Cause.OPERATOR, Why.LATE_ANSWER)
+    call.succeeds(FinishedBy.LATE_ANSWER).times_out(2, Cause.OPERATOR, ReasonCode.LATE_RESULT)
     watching.poll()
     assert pager.got == [ALARM]
     call.fence_keeps(3)
@@ -51,7 +51,7 @@ def test_a_late_answer_that_the_fence_keeps_gives_an_all_clear_on_request(all_cl
 def test_two_alarms_of_a_call_that_is_taken_back_get_one_all_clear_across_restarts(tmp_path):
     log, pager = MemoryArchive(), Pager()
     Doubt(log, "7").succeeds()
-    undo = escalated(log, undo_id("7"))
+    undo = escalated(log, to_undo_id("7"))
     steps = [lambda: undo.times_out(2, Cause.OPERATOR), lambda: undo.undo_fails(3)]
     for step in (*steps, lambda: undo.times_out(3, Cause.OPERATOR), lambda: undo.ok(4), str, str):
         watcher(log, pager, state=tmp_path / "state").poll()

@@ -13,7 +13,7 @@ from epochfence.errors import StoreError, UsageError
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, Story
 from epochfence.wire.data_files import outcome_schema_text
@@ -229,7 +229,7 @@ def test_texts_but_not_answers_are_cut_at_4000_characters(length):
 
 @pytest.mark.parametrize(("has_labels", "expected"), [(True, ["7" * 254]), (False, [])])
 def test_an_undo_with_a_hashed_id_names_its_call_only_in_its_labels(tmp_path, has_labels, expected):
-    ((decision, event),) = decided(call(call_id=undo_id("7" * 254), labels={"undoes": "7" * 254}))
+    ((decision, event),) = decided(call(call_id=to_undo_id("7" * 254), labels={"undoes": "7" * 254}))
     with OutcomeStore(tmp_path / "state", "topics", stores_results=False) as store:
         store.apply_decisions([(decision, event if has_labels else None)], {})
         assert list(store.load_due(9)) == expected

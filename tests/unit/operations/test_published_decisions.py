@@ -13,8 +13,8 @@ from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.operations.publishing.decision_positions import PositionFile, PublishPosition, TopicIds, choose_position
 from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
-from epochfence.protocol.conventions.remarks import event_id
-from epochfence.protocol.decisions import Dispatch, about_no_record
+from epochfence.protocol.conventions.remarks import build_event_id
+from epochfence.protocol.decisions import Dispatch, build_stateless_rejection
 from epochfence.protocol.events import Input
 from epochfence.protocol.vocabulary import Action, Outcome, Reason
 from epochfence.wire.jsonl import to_json
@@ -24,10 +24,10 @@ from tests.support.processes.verbs import ROOT
 SCHEMA = json.loads((ROOT / "schemas/published/decision.avsc").read_text())
 CHANCE = "0" * 32
 DECISION = replace(
-    about_no_record(
+    build_stateless_rejection(
         builders.result(3, Outcome.UNKNOWN),
         "seat-ü",
-        Input("results", 2, 40, 1_000, event_id("error: Timeout", CHANCE, "secret message")),
+        Input("results", 2, 40, 1_000, build_event_id("error: Timeout", CHANCE, "secret message")),
         17,
         Reason.STALE_EPOCH,
         orphaned_effect=True,

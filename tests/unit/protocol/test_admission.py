@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from epochfence.protocol.admission import Parameters, fault, refusal
+from epochfence.protocol.admission import Parameters, check_admission, find_fault
 from epochfence.protocol.events import MAX_TIMEOUT_MS, Event, Input
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import EventType, Policy, Reason, Verdict
@@ -22,7 +22,7 @@ def refused(
     if isinstance(key, str):
         key = b"" if event is None else event.call_id.encode()
     at = Input("epochfence.tool-calls", 0, 0, timestamp_ms, "")
-    return refusal(event, key, in_its_partition, at, PARAMETERS)
+    return check_admission(event, key, in_its_partition, at, PARAMETERS)
 
 
 def small(**more: Any) -> Event:
@@ -96,7 +96,7 @@ def test_call_id(call_id: str, reason: Reason | None) -> None:
 )
 def test_a_tool_call_out_of_range(fields: dict[str, Any], reason: Reason | None) -> None:
     assert refused(small(**fields)) is reason
-    told = fault(small(**fields), 0, PARAMETERS)
+    told = find_fault(small(**fields), 0, PARAMETERS)
     assert (None if told is None else told.reason) is reason
 
 
@@ -196,7 +196,7 @@ EVENTS = [
 def test_a_sender_is_told_what_the_processor_would_reject_and_nothing_else(event: Event) -> None:
     at = Input("", 0, 0, 0, "")
     decided = Partition(PARAMETERS).decide(event, event.call_id.encode(), event.call_id, True, at)
-    found = fault(event, 0, PARAMETERS)
+    found = find_fault(event, 0, PARAMETERS)
     reasons = (Reason.MALFORMED, Reason.OVERSIZED, Reason.EXPIRED)
     assert (None if found is None else found.reason) is (decided.reason if decided.reason in reasons else None)
 
@@ -209,6 +209,6 @@ def test_a_fault_names_the_field_its_value_and_what_is_allowed() -> None:
         "occurred_at_ms is 1001 ms ago: more than retention_ms, which is 1000": small(occurred_at_ms=-1001),
     }
     for why, event in told.items():
-        found = fault(event, 0, PARAMETERS)
+        found = find_fault(event, 0, PARAMETERS)
         assert found is not None
-        assert found.why == why
+        assert found.message == why

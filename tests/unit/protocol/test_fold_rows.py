@@ -9,7 +9,7 @@ import pytest
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
-from epochfence.protocol.fold import ROWS, ill_formed
+from epochfence.protocol.fold import ROWS, check_well_formed
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, Kind, Orphans, Outcome, Policy, Reason, Status
 from tests.support.logs.builders import HELD, Log, call, compensation, result, timeout
 
@@ -574,4 +574,4 @@ def test_the_live_epoch_begins_with_the_event_that_raised_it() -> None:
 
 
 def test_a_tool_call_is_never_ill_formed() -> None:
-    assert ill_formed(call(arguments=BIG), 0) is None
+    assert check_well_formed(call(arguments=BIG), 0) is None

@@ -44,14 +44,14 @@ def test_a_log_is_decided_as_it_was(log: dict[str, Any]) -> None:
         partition.commit()
         table = {bytes.fromhex(entry["key"]).decode(): entry["record"] for entry in transaction["table"]}
         kept = {call_id: to_json(record) for call_id, record in ended.changed.items()}
-        assert kept | dict.fromkeys(ended.forgotten) == table
+        assert kept | dict.fromkeys(ended.expired) == table
 
 
 def _decided(partition: Partition, log: dict[str, Any], record: dict[str, Any]) -> object:
     came = record["input"]
     if came is None:
         at = record["decision"]["input"]
-        return partition.repaired(Input(**at))
+        return partition.decide_repair(Input(**at))
     key = None if came["key"] is None else bytes.fromhex(came["key"])
     value = None if came["value"] is None else bytes.fromhex(came["value"])
     event = EventDecoder(came["topic"].removeprefix("epochfence."), NoLookup())(key, value)

@@ -15,11 +15,11 @@ from epochfence.protocol.invariants import InvariantError, check_ledger_step
 from epochfence.protocol.ledgers import (
     MAX_KEEP_MS,
     MAX_NAME_BYTES,
+    build_ledger_request,
     fold_ledger,
-    is_about_ledger,
-    ledger_answer,
-    request,
-    shortened_name,
+    is_ledger_decision,
+    parse_ledger_response,
+    shorten_ledger_name,
 )
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
@@ -33,15 +33,15 @@ KEY = "\0~ledger/a"
 
 
 def append(body=b"x", expect=None, keep_ms=0, event_id="", name="a"):
-    return request(event_id, name, "append", body, expect, keep_ms, "test", 10**9)
+    return build_ledger_request(event_id, name, "append", body, expect, keep_ms, "test", 10**9)
 
 
 def head(keep_ms=0, name="a"):
-    return request("", name, "head", None, None, keep_ms, "test", 10**9)
+    return build_ledger_request("", name, "head", None, None, keep_ms, "test", 10**9)
 
 
 def close(keep_ms=0):
-    return request("", "a", "close", None, None, keep_ms, "test", 10**9)
+    return build_ledger_request("", "a", "close", None, None, keep_ms, "test", 10**9)
 
 
 def decide(partition, *events, at_ms=0):
@@ -55,7 +55,7 @@ def decide(partition, *events, at_ms=0):
 def commit(partition, *events, at_ms=0):
     """The same with a commit. Returns the forgotten keys."""
     decide(partition, *events, at_ms=at_ms)
-    forgotten = partition.end_transaction(None).forgotten
+    forgotten = partition.end_transaction(None).expired
     partition.commit()
     return forgotten
 
@@ -98,7 +98,7 @@ def test_the_first_row_that_fits_answers(events, line):
     body = events[-1].arguments if line.startswith(b"ENTERED") else None
     assert decision.payload == line + b" 100 4\n" + (body or b"")
     assert (decision.verdict, decision.reason, decision.status) == (Verdict.UNRECOGNIZED, Reason.NONE, None)
-    assert (ledger_answer(decision).name, ledger_answer(decision).body) == ("a", body)
+    assert (parse_ledger_response(decision).name, parse_ledger_response(decision).body) == ("a", body)
 
 
 @pytest.mark.parametrize(
@@ -106,19 +106,23 @@ def test_the_first_row_that_fits_answers(events, line):
 )
 def test_a_tool_call_that_is_nearly_a_request_is_malformed(event):
     decision = decide(Partition(PARAMETERS), event)
-    assert (decision.reason, is_about_ledger(decision)) == (Reason.MALFORMED, False)
+    assert (decision.reason, is_ledger_decision(decision)) == (Reason.MALFORMED, False)
 
 
 def test_older_rules_reject_a_request():
     decision = decide(Partition(Parameters(rules_version=2)), append())
-    assert (decision.reason, is_about_ledger(decision), ledger_answer(decision)) == (Reason.MALFORMED, True, None)
+    assert (decision.reason, is_ledger_decision(decision), parse_ledger_response(decision)) == (
+        Reason.MALFORMED,
+        True,
+        None,
+    )
 
 
 def test_a_call_may_have_the_call_id_of_a_ledger():
     partition = Partition(Parameters())
     opened = decide(partition, append(), call(call_id="~ledger/a"))
-    assert (opened.verdict, is_about_ledger(opened)) == (Verdict.OPEN, False)
-    assert ledger_answer(decide(partition, append())).ledger.entries == 2
+    assert (opened.verdict, is_ledger_decision(opened)) == (Verdict.OPEN, False)
+    assert parse_ledger_response(decide(partition, append())).state.entry_count == 2
     assert partition.calls.keys() == {KEY, "~ledger/a"}
 
 
@@ -165,7 +169,7 @@ def test_an_undone_transaction_neither_forgets_nor_prolongs(undone):
     commit(partition, append())
     decide(partition, undone, at_ms=500)
     partition.end_transaction(None)
-    partition.undo()
+    partition.abort()
     assert list(partition.calls) == [KEY]
     assert commit(partition, head(), at_ms=101) == [KEY]
     assert commit(partition, head(), at_ms=20_000) == []
@@ -174,7 +178,7 @@ def test_an_undone_transaction_neither_forgets_nor_prolongs(undone):
 def test_a_ledger_that_is_taken_up_counts_on_and_is_forgotten_in_time():
     earlier, partition = Partition(PARAMETERS), Partition(PARAMETERS)
     commit(earlier, append(), append())
-    partition.take_up_ledger(replace(earlier.calls[KEY], closed_at_ms=None))
+    partition.restore_ledger(replace(earlier.calls[KEY], closed_at_ms=None))
     commit(partition, append(expect=2), at_ms=10)
     assert partition.calls[KEY].live_epoch == 3
     assert commit(partition, head(), at_ms=111) == [KEY]
@@ -184,14 +188,14 @@ def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_
     store, partition, archive = MemoryStore(), Partition(PARAMETERS), MemoryArchive()
     archive.say(head())
     table = StoredTable(0, store, OutputDecoder(NoLookup()))
-    partition.keep_closed_in(table)
+    partition.attach_closed_store(table)
 
     def stored(*events, at_ms):
         decide(partition, *events, at_ms=at_ms)
         ended = partition.end_transaction(None)
         write_to_store(table, ended, archive.decisions()[0].checkpoint)
         partition.commit()
-        return ended.forgotten
+        return ended.expired
 
     for at_ms in (1_000, 1_001, 1_002):
         stored(append(keep_ms=10**6), at_ms=at_ms)
@@ -230,7 +234,7 @@ def test_a_decision_about_a_ledger_that_speaks_of_a_call_stops_the_partition():
 
 @pytest.mark.parametrize("payload", [b"ENTERED 0\n", b"SOMETHING 0 1 open 0 100 4\n", b"\xff"])
 def test_a_damaged_decision_is_no_answer(payload):
-    assert ledger_answer(replace(decide(Partition(PARAMETERS), append()), payload=payload)) is None
+    assert parse_ledger_response(replace(decide(Partition(PARAMETERS), append()), payload=payload)) is None
 
 
 # ---- the audit --------------------------------------------------------------------------------------------------
@@ -284,7 +288,7 @@ def test_a_ledger_with_deleted_requests_is_not_folded_until_it_begins_anew():
 
 def test_each_name_gets_a_ledger_of_its_own_that_fits_into_a_call_id():
     fits = "n" * MAX_NAME_BYTES
-    names = [fits, fits + "a", fits + "b", shortened_name(fits + "a"), "é" * MAX_NAME_BYTES, "a\0b", "a\0c"]
-    shortened = [shortened_name(name) for name in names]
+    names = [fits, fits + "a", fits + "b", shorten_ledger_name(fits + "a"), "é" * MAX_NAME_BYTES, "a\0b", "a\0c"]
+    shortened = [shorten_ledger_name(name) for name in names]
     assert (shortened[0], len(set(shortened))) == (fits, len(names))
     assert all(len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name for name in shortened)

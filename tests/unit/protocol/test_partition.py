@@ -39,7 +39,13 @@ def transaction(partition: Partition, *events: tuple[Event | None, int], now_ms:
 def state(partition: Partition) -> Any:
     """Everything that a transaction may change."""
     return copy.deepcopy(
-        (partition.seq, partition.stream_time_ms, partition.parameters, partition.calls, list(partition._closed))
+        (
+            partition.seq,
+            partition.stream_time_ms,
+            partition.parameters,
+            partition.calls,
+            list(partition._call_expiry_queue),
+        )
     )
 
 
@@ -84,7 +90,7 @@ def test_rejected_and_undecodable_inputs_count_for_stream_time_unless_they_are_s
     assert partition.stream_time_ms == 5
     transaction(partition, (None, 8))
     assert partition.stream_time_ms == 8
-    say(partition, None, 99, counts_for_stream_time=False)
+    say(partition, None, 99, advances_stream_time=False)
     partition.end_transaction(None)
     assert partition.stream_time_ms == 8
 
@@ -96,21 +102,21 @@ def test_the_stamp_is_the_stream_time_at_the_end_of_the_transaction_in_which_it_
     ended = transaction(partition, (call(), 1), (result(1), 2), (call(call_id="8"), 30))
     assert ended.changed["7"].closed_at_ms == partition.calls["7"].closed_at_ms == 30
     assert partition.calls["8"].closed_at_ms is None
-    assert ended.forgotten == []
+    assert ended.expired == []
 
 
 def test_a_later_event_on_a_closed_call_does_not_stamp_it_again(partition: Partition) -> None:
     transaction(partition, (call(), 1), (result(1), 2))
     transaction(partition, (timeout(1), 50))
     assert partition.calls["7"].closed_at_ms == 2
-    assert transaction(partition, (call(call_id="8"), 103)).forgotten == ["7"]
+    assert transaction(partition, (call(call_id="8"), 103)).expired == ["7"]
 
 
 def test_it_is_forgotten_when_more_than_the_retention_has_passed(partition: Partition) -> None:
     transaction(partition, (call(), 0), (result(1), 10))
-    assert transaction(partition, (call(call_id="8"), 10 + RETENTION_MS)).forgotten == []
+    assert transaction(partition, (call(call_id="8"), 10 + RETENTION_MS)).expired == []
     ended = transaction(partition, (call(call_id="9"), 10 + RETENTION_MS + 1))
-    assert ended.forgotten == ["7"]
+    assert ended.expired == ["7"]
     assert "7" not in ended.changed
     assert set(partition.calls) == {"8", "9"}
     decision = say(partition, result(1))
@@ -122,14 +128,14 @@ def test_the_call_whose_event_moved_the_time_is_still_known_within_its_transacti
     say(partition, call(call_id="8"), 1000)
     assert say(partition, result(1), 1000).reason is Reason.DUPLICATE
     ended = partition.end_transaction(None)
-    assert ended.forgotten == ["7"]
+    assert ended.expired == ["7"]
     assert set(ended.changed) == {"8"}
 
 
 def test_a_cancelled_call_is_closed_and_forgotten(partition: Partition) -> None:
     transaction(partition, (timeout(1), 5))
     assert partition.calls["7"].closed_at_ms == 5
-    assert transaction(partition, (None, 106)).forgotten == ["7"]
+    assert transaction(partition, (None, 106)).expired == ["7"]
     assert say(partition, call()).verdict is Verdict.OPEN
 
 
@@ -148,7 +154,7 @@ def test_an_open_call_is_never_forgotten(partition: Partition, history: list[Eve
     for event in history:
         transaction(partition, (event, 0))
     assert partition.calls["7"].closed_at_ms is None
-    assert transaction(partition, (None, 10**15)).forgotten == []
+    assert transaction(partition, (None, 10**15)).expired == []
     assert "7" in partition.calls
 
 
@@ -158,34 +164,34 @@ def test_a_call_that_was_reopened_by_an_orphan_is_stamped_when_it_closes_again(p
     assert partition.calls["7"].closed_at_ms == 0
     transaction(partition, (result(1), 20))
     assert partition.calls["7"].closed_at_ms is None
-    assert transaction(partition, (call(call_id="8"), 101)).forgotten == []  # the old stamp is worth nothing
+    assert transaction(partition, (call(call_id="8"), 101)).expired == []  # the old stamp is worth nothing
     transaction(partition, (compensation(3), 110))
     assert partition.calls["7"].closed_at_ms == 110
-    assert transaction(partition, (None, 210)).forgotten == []
-    assert transaction(partition, (None, 211)).forgotten == ["7"]
+    assert transaction(partition, (None, 210)).expired == []
+    assert transaction(partition, (None, 211)).expired == ["7"]
 
 
 def test_closed_and_opened_and_closed_in_one_transaction_is_one_stamp(partition: Partition) -> None:
     history = (call(orphans=Orphans.COMPENSATE), timeout(1), compensation(2), result(1), compensation(3))
     transaction(partition, *((event, 7) for event in history))
     assert partition.calls["7"].closed_at_ms == 7
-    assert list(partition._closed) == [(7, "7")]
+    assert list(partition._call_expiry_queue) == [(7, "7")]
 
 
 def test_two_closings_at_one_stream_time_are_forgotten_once(partition: Partition) -> None:
     history = (call(orphans=Orphans.COMPENSATE), timeout(1), compensation(2), result(1), compensation(3))
     for event in history:
         transaction(partition, (event, 7))
-    assert transaction(partition, (None, 108)).forgotten == ["7"]
-    assert list(partition._closed) == []
+    assert transaction(partition, (None, 108)).expired == ["7"]
+    assert list(partition._call_expiry_queue) == []
 
 
 def test_several_are_forgotten_oldest_first_and_one_wrong_clock_forgets_nothing(partition: Partition) -> None:
     for call_id, ms in (("a", 1), ("b", 2), ("c", 50)):
         transaction(partition, (call(call_id=call_id), ms), (result(1, call_id=call_id, incarnation=partition.seq), ms))
-    assert transaction(partition, (None, 10**15), now_ms=60).forgotten == []
-    assert transaction(partition, (None, 0), now_ms=10**6).forgotten == []
-    assert transaction(partition, (None, 105), now_ms=10**6).forgotten == ["a", "b"]
+    assert transaction(partition, (None, 10**15), now_ms=60).expired == []
+    assert transaction(partition, (None, 0), now_ms=10**6).expired == []
+    assert transaction(partition, (None, 105), now_ms=10**6).expired == ["a", "b"]
 
 
 # ---- parameters --------------------------------------------------------------------------------------------------
@@ -197,7 +203,7 @@ def test_new_parameters_are_in_force_after_the_transaction_that_brings_them(part
     assert say(partition, result(1, call_id="8", payload=b"12345"), 101).reason is Reason.UNKNOWN_CALL
     ended = partition.end_transaction(None, longer)
     partition.commit()
-    assert ended.forgotten == ["7"], "forgetting at the end of the transaction uses the parameters of before"
+    assert ended.expired == ["7"], "forgetting at the end of the transaction uses the parameters of before"
     assert partition.parameters == longer
     assert say(partition, result(1, call_id="8", payload=b"12345"), 101).reason is Reason.OVERSIZED
 
@@ -206,7 +212,7 @@ def test_an_undone_transaction_did_not_change_the_parameters(partition: Partitio
     before = partition.parameters
     say(partition, call(), 5)
     partition.end_transaction(None, Parameters(retention_ms=1))
-    partition.undo()
+    partition.abort()
     assert partition.parameters == before
 
 
@@ -222,9 +228,9 @@ def test_undo_takes_back_everything(partition: Partition) -> None:
     say(partition, timeout(1, Cause.OPERATOR), 500)
     say(partition, None, 700)
     ended = partition.end_transaction(None, Parameters(retention_ms=1))
-    assert ended.forgotten == ["7"]
+    assert ended.expired == ["7"]
     assert set(ended.changed) == {"8", "9"}
-    partition.undo()
+    partition.abort()
     assert state(partition) == saved
 
 
@@ -232,7 +238,7 @@ def test_undo_of_the_first_transaction_goes_back_to_what_was_restored() -> None:
     restored = Partition(Parameters(retention_ms=RETENTION_MS), seq=7, stream_time_ms=50)
     say(restored, call(), 90)
     restored.end_transaction(None)
-    restored.undo()
+    restored.abort()
     assert (restored.seq, restored.stream_time_ms) == (7, 50)
     assert say(restored, call(), 90).seq == 8
 
@@ -245,7 +251,7 @@ def test_undo_takes_back_the_stamps_of_all_calls_that_closed(partition: Partitio
     for answer, timestamp_ms in answers:
         say(partition, answer, timestamp_ms)
     partition.end_transaction(None)
-    partition.undo()
+    partition.abort()
     assert state(partition) == before
 
 
@@ -253,7 +259,7 @@ def test_undo_before_the_end_of_the_transaction(partition: Partition) -> None:
     transaction(partition, (call(), 3))
     saved = state(partition)
     say(partition, result(1), 500)
-    partition.undo()
+    partition.abort()
     assert state(partition) == saved
     partition.end_transaction(None)
     assert partition.stream_time_ms == 3, "the timestamp of an undone input counts for nothing"
@@ -265,11 +271,11 @@ def test_undo_puts_the_closed_back_in_their_order(partition: Partition) -> None:
     saved = state(partition)
     say(partition, call(call_id="d"), 120)
     say(partition, result(1, call_id="d", incarnation=6), 120)
-    assert partition.end_transaction(None).forgotten == ["a", "b"]
-    partition.undo()
+    assert partition.end_transaction(None).expired == ["a", "b"]
+    partition.abort()
     assert state(partition) == saved
-    assert list(partition._closed) == [(1, "a"), (2, "b"), (50, "c")]
-    assert transaction(partition, (None, 151)).forgotten == ["a", "b", "c"]
+    assert list(partition._call_expiry_queue) == [(1, "a"), (2, "b"), (50, "c")]
+    assert transaction(partition, (None, 151)).expired == ["a", "b", "c"]
 
 
 def test_undo_with_a_stale_stamp_among_the_forgotten(partition: Partition) -> None:
@@ -277,8 +283,8 @@ def test_undo_with_a_stale_stamp_among_the_forgotten(partition: Partition) -> No
         transaction(partition, (event, 0))
     saved = state(partition)
     say(partition, None, 500)
-    assert partition.end_transaction(None).forgotten == []
-    partition.undo()
+    assert partition.end_transaction(None).expired == []
+    partition.abort()
     assert state(partition) == saved
 
 
@@ -286,7 +292,7 @@ def test_a_commit_is_the_point_to_which_undo_goes_back(partition: Partition) -> 
     transaction(partition, (call(), 1))
     transaction(partition, (timeout(1), 2))
     saved = state(partition)
-    partition.undo()
+    partition.abort()
     assert state(partition) == saved
 
 
@@ -294,7 +300,7 @@ def test_an_input_that_was_rolled_back_gets_the_same_decision_again(partition: P
     transaction(partition, (call(), 1))
     first = say(partition, result(1, Outcome.UNKNOWN), 2)
     partition.end_transaction(None)
-    partition.undo()
+    partition.abort()
     again = say(partition, result(1, Outcome.UNKNOWN), 2)
     assert first == again
 
@@ -333,7 +339,7 @@ def test_an_undo_goes_back_to_the_parameters_of_the_last_commit() -> None:
     partition.commit()
     say(partition, timeout(1))
     partition.end_transaction(None, Parameters(retention_ms=3 * RETENTION_MS))
-    partition.undo()
+    partition.abort()
     assert partition.parameters.retention_ms == 2 * RETENTION_MS
 
 
@@ -347,10 +353,10 @@ class Elsewhere:
         self.closed: dict[str, CallRecord] = {}
         self.asked_before_ms: list[int] = []
 
-    def recall(self, call_id: str) -> CallRecord | None:
+    def get_record(self, call_id: str) -> CallRecord | None:
         return self.closed.get(call_id)
 
-    def due(self, before_ms: int) -> list[tuple[int, str]]:
+    def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         self.asked_before_ms.append(before_ms)
         stamps = sorted((record.closed_at_ms or 0, call_id) for call_id, record in self.closed.items())
         return [stamp for stamp in stamps if stamp[0] < before_ms]
@@ -358,7 +364,7 @@ class Elsewhere:
 
 def apart() -> tuple[Partition, Elsewhere]:
     partition, elsewhere = Partition(Parameters(retention_ms=RETENTION_MS)), Elsewhere()
-    partition.keep_closed_in(elsewhere)
+    partition.attach_closed_store(elsewhere)
     return partition, elsewhere
 
 
@@ -370,7 +376,7 @@ def apart_transaction(partition: Partition, elsewhere: Elsewhere, *events: tuple
         elsewhere.closed.pop(call_id, None)
         if record.closed_at_ms is not None:
             elsewhere.closed[call_id] = record
-    for call_id in ended.forgotten:
+    for call_id in ended.expired:
         del elsewhere.closed[call_id]
     partition.commit()
     return ended
@@ -406,9 +412,9 @@ def test_an_undo_leaves_closed_calls_where_they_were(partition: Partition) -> No
         say(stored, result(1, call_id="a"), late_ms)
         say(stored, result(1, call_id="b"), late_ms)
         stored.end_transaction(None)
-        stored.undo()
+        stored.abort()
         assert stored.calls.keys() == {"b"}
-        assert stored.record("a") is before["a"]
+        assert stored.get_record("a") is before["a"]
     transaction(partition, *first)
     last: list[tuple[Event | None, int]] = [(result(1, call_id="b"), 9 + 2 * RETENTION_MS)]
     assert apart_transaction(stored, elsewhere, *last) == transaction(partition, *last)
@@ -418,13 +424,13 @@ def test_closed_calls_move_to_a_new_store_when_the_partition_gets_one(partition:
     transaction(partition, (call(call_id="a"), 1), (result(1, call_id="a"), 2), (call(call_id="b"), 3))
     elsewhere = Elsewhere()
     elsewhere.closed["a"] = partition.calls["a"]
-    partition.keep_closed_in(elsewhere)
+    partition.attach_closed_store(elsewhere)
     assert partition.calls.keys() == {"b"}
-    assert partition.record("a") is elsewhere.closed["a"]
-    assert partition.record("b") is partition.calls["b"]
-    assert partition.record("c") is None
+    assert partition.get_record("a") is elsewhere.closed["a"]
+    assert partition.get_record("b") is partition.calls["b"]
+    assert partition.get_record("c") is None
     ended = apart_transaction(partition, elsewhere, (call(call_id="c"), 4 + RETENTION_MS))
-    assert ended.forgotten == ["a"]
+    assert ended.expired == ["a"]
 
 
 # ---- decisions that are in the log already -----------------------------------------------------------------------
@@ -434,7 +440,7 @@ TOO_LONG = {"name": "x" * 10_000}
 
 def again(logged: Decision, event: ToolCall, rules_version: int) -> Decision:
     partition = Partition(Parameters(rules_version=rules_version))
-    return partition.decide_again(logged, event, b"7", "7", True, AT)
+    return partition.replay_decision(logged, event, b"7", "7", True, AT)
 
 
 def decided(event: ToolCall, rules_version: int) -> Decision:
@@ -456,7 +462,7 @@ def test_a_call_of_the_first_processors_had_labels_of_any_length_and_its_decisio
 
 
 def test_a_repair_is_a_decision_about_no_call(partition: Partition) -> None:
-    repaired = partition.repaired(AT)
+    repaired = partition.decide_repair(AT)
     assert (repaired.seq, repaired.call_id, repaired.reason) == (1, "", Reason.REPAIRED)
     assert partition.seq == 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import astuple, fields, replace
 from hashlib import sha256
 
-from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition, stated_topic_id
+from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition, versioned_topic_id
 from epochfence.protocol.events import Input
 from epochfence.protocol.records import CallRecord, body_digest, call_digest, cancelled, copy_record, digest, opened
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Policy, Status
@@ -131,7 +131,7 @@ def test_a_reported_effect_of_rules_1_whose_arguments_are_gone_is_flagged() -> N
 def test_a_checkpoint_names_its_topics_under_both_rules() -> None:
     position = InputPosition("epochfence.results", "an input's id", 7)
     for rules_version in (1, 2):
-        stated = stated_topic_id("the log's id", rules_version)
+        stated = versioned_topic_id("the log's id", rules_version)
         checkpoint = Checkpoint(1, (position,), stated, 1, 0, 0, 0, Chain(b"", b""))
         assert checkpoint.topic_ids("decisions") == {"epochfence.results": "an input's id", "decisions": "the log's id"}
-    assert stated_topic_id("the log's id", 2) != "the log's id", "release 0.1.0 must refuse it"
+    assert versioned_topic_id("the log's id", 2) != "the log's id", "release 0.1.0 must refuse it"

@@ -11,7 +11,7 @@ from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.log.sealed_records import SealFilter
 from epochfence.protocol.decisions import Chain, Checkpoint
-from epochfence.protocol.seal import Head, Seal, seq_named_in
+from epochfence.protocol.seal import Seal, SealHead, parse_metadata_seq
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from tests.support.logs.generated_log import GeneratedArchive
 from tests.support.logs.memory_log import FACTS
@@ -34,8 +34,8 @@ def read(*told: int | Checkpoint, seal: Seal[int] | None = None) -> tuple[list[l
     for offset, one in enumerate(told):
         checkpoint = None if isinstance(one, int) else one
         seq = one if isinstance(one, int) else one.seq
-        run = seal.take(offset, seq, checkpoint)
-        void += seal.take_void()
+        run = seal.add(offset, seq, checkpoint)
+        void += seal.drain_void()
         if run:
             sealed.append(run)
     return sealed, void, seal.unsealed
@@ -84,19 +84,19 @@ def test_a_run_without_its_beginning_is_void() -> None:
 def test_a_missing_transaction_is_no_void_one(told: tuple[int | Checkpoint, ...], missing: int) -> None:
     seal: Seal[int] = Seal()
     sealed, void, _ = read(*told, seal=seal)
-    assert (sealed, void, seal.missing) == ([[0], [1, 2]], [], missing)
+    assert (sealed, void, seal.missing_seq) == ([[0], [1, 2]], [], missing)
 
 
 def test_a_reading_that_begins_in_the_middle_knows_the_checkpoint_before_it() -> None:
     late = after(3, "b", continues="1")
-    assert read(2, late, seal=Seal(Head(3, b"3"))) == ([], [0, 1], [])
+    assert read(2, late, seal=Seal(SealHead(3, b"3"))) == ([], [0, 1], [])
     assert read(2, late) == ([[0, 1]], [], [])
 
 
 def test_offsets_name_the_checkpoint_before_them() -> None:
-    assert seq_named_in(str(Head(17, b"\1\2"))) == 17
-    assert str(Head(17, b"\1\2")).endswith(" 0102")
-    assert [seq_named_in(said) for said in (None, "", "after seq ", "17", "after seq x 00")] == [None] * 5
+    assert parse_metadata_seq(str(SealHead(17, b"\1\2"))) == 17
+    assert str(SealHead(17, b"\1\2")).endswith(" 0102")
+    assert [parse_metadata_seq(said) for said in (None, "", "after seq ", "17", "after seq x 00")] == [None] * 5
 
 
 # ---- records of a real log ------------------------------------------------------------------------------------------

@@ -24,10 +24,10 @@ from bench.processor import latency, rebalance, release, scale, throughput
 from bench.processor.profile_paths import PARAMETERS, by_partition, profile
 from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
-from epochfence.protocol.conventions.questions import question_event
+from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input, ToolCall
-from epochfence.protocol.ledgers import LedgerVerdict, is_request, ledger_answer
+from epochfence.protocol.ledgers import LedgerVerdict, is_ledger_request, parse_ledger_response
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import DecisionEncoder, NoLookup, event_decoders
@@ -106,7 +106,7 @@ def test_a_failover_with_a_lost_table_or_a_lost_or_repeated_answer_does_not_coun
             for offset, event in enumerate(events, 3 - len(events))
         ][-3:]
 
-    questions: list[Event] = [question_event("probe", "7", "bench", 0)] * 3
+    questions: list[Event] = [build_state_query_event("probe", "7", "bench", 0)] * 3
     good = answers([call(), *questions])
     assert probe.first_fault(good, 3) is None
     assert "not in the table" in probe.first_fault(answers(questions), 3)
@@ -125,7 +125,7 @@ def test_a_join_of_kafka_streams_has_no_figure() -> None:
 def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -> None:
     decisions, expected = decided(5_000, FENCED)
     assert first_fault(encoded(decisions), expected) is None
-    assert {answer.said for answer in map(ledger_answer, decisions) if answer} == {
+    assert {answer.verdict for answer in map(parse_ledger_response, decisions) if answer} == {
         LedgerVerdict.ENTERED,
         LedgerVerdict.READ,
     }
@@ -145,8 +145,8 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
     def shape(event: Event) -> tuple[object, ...]:
         if not isinstance(event, ToolCall):
             return (type(event).__name__,)
-        entry = json.loads(event.arguments) if is_request(event) else {}
-        kind = event.call_id.split("/")[is_request(event)]
+        entry = json.loads(event.arguments) if is_ledger_request(event) else {}
+        kind = event.call_id.split("/")[is_ledger_request(event)]
         has_own_key = event.idempotency_key.startswith(f"{event.call_id}@")
         return (
             kind,

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from epochfence.protocol.conventions import remarks
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
 from epochfence.stories.causes import cause_key, has_cause, narrow_cause_key
@@ -14,7 +14,7 @@ from tests.unit.stories.test_stories import CHANCE, story_of
 
 
 def failed_undo(why, detail=""):
-    return compensation(2, Outcome.FAILED, event_id=remarks.event_id(why, CHANCE, detail))
+    return compensation(2, Outcome.FAILED, event_id=remarks.build_event_id(why, CHANCE, detail))
 
 
 def escalated(*events):
@@ -26,13 +26,13 @@ def escalated(*events):
 @pytest.mark.parametrize(
     ("events", "key"),
     [
-        ([failed_undo(Why.NO_UNDO)], "no-undo"),
-        ([failed_undo(Why.INNER_NO_UNDO, "its inner call mail (a/b) was not undone")], "inner-call-no-undo"),
-        ([failed_undo(Why.REFUSED, "order 7 has shipped")], "undo-refused"),
+        ([failed_undo(ReasonCode.NO_UNDO)], "no-undo"),
+        ([failed_undo(ReasonCode.NESTED_NO_UNDO, "its inner call mail (a/b) was not undone")], "inner-call-no-undo"),
+        ([failed_undo(ReasonCode.REFUSED, "order 7 has shipped")], "undo-refused"),
         ([failed_undo("error: RuntimeError", "503 for order 7")], "undo-failed-RuntimeError"),
         ([failed_undo("error: S3Error")], "undo-failed-S3Error"),
         ([failed_undo("error: ReadTimeout")], "undo-failed-ReadTimeout"),
-        ([failed_undo(Why.NOT_UNDONE, "Ab12x: $(reboot)")], "undo-failed"),
+        ([failed_undo(ReasonCode.NOT_UNDONE, "Ab12x: $(reboot)")], "undo-failed"),
         ([timeout(2)], "undo-unanswered"),
         ([compensation(2), result(1)], "effect-after-undo"),
     ],

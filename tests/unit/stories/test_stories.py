@@ -10,7 +10,7 @@ from epochfence.call_view.states import parse_state
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import remarks
-from epochfence.protocol.conventions.relations import conversation_of, outer_of, undo_id, undone_by
+from epochfence.protocol.conventions.relations import get_conversation, get_parent_id, get_undo_target, to_undo_id
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import value_of
@@ -32,12 +32,12 @@ def story_of(*events):
 
 
 def raised(epoch, message="503"):
-    return compensation(epoch, Outcome.UNKNOWN, event_id=remarks.event_id("error: RuntimeError", CHANCE, message))
+    return compensation(epoch, Outcome.UNKNOWN, event_id=remarks.build_event_id("error: RuntimeError", CHANCE, message))
 
 
 def kept(epoch):
-    said = remarks.event_id(remarks.Why.KEPT, CHANCE, "operator ada: the customer wants it")
-    return compensation(epoch, event_id=said, execution_id=remarks.Why.KEPT)
+    said = remarks.build_event_id(remarks.ReasonCode.KEPT, CHANCE, "operator ada: the customer wants it")
+    return compensation(epoch, event_id=said, execution_id=remarks.ReasonCode.KEPT)
 
 
 NO_UNDO = compensation(2, Outcome.FAILED, payload=b"no undo")
@@ -106,14 +106,16 @@ def test_a_fences_tool_without_an_undo_is_known_although_no_compensator_has_answ
 
 
 def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
-    error = result(1, Outcome.UNKNOWN, event_id=remarks.event_id("error: OSError", CHANCE, "reset"))
+    error = result(1, Outcome.UNKNOWN, event_id=remarks.build_event_id("error: OSError", CHANCE, "reset"))
     story = story_of(call(), error, compensation(2))
     assert story.sentence.endswith("OSError: reset. It is undone, but the tool never said whether it had an effect.")
     assert "never answered" not in reason_of(story)
 
 
 def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
-    by_hand = compensation(2, event_id=remarks.event_id(remarks.Why.BY_HAND, CHANCE, "operator ada"))
+    by_hand = compensation(
+        2, event_id=remarks.build_event_id(remarks.ReasonCode.UNDONE_BY_HAND, CHANCE, "operator ada")
+    )
     silent, late = ([call(max_epochs=2), timeout(1), NO_UNDO, *answer] for answer in ([], [result(1)]))
     assert story_of(*silent, by_hand).sentence.endswith("Operator ada recorded that no effect stands.")
     assert story_of(*late, by_hand).sentence.endswith("Operator ada recorded that the effect is gone.")
@@ -157,7 +159,7 @@ def test_an_undo_that_was_on_its_way_ends_a_kept_call():
 )
 def test_a_succeeded_call_has_the_state_of_the_call_that_undoes_it(events, state):
     undo = story_of(call(max_epochs=2), timeout(1, Cause.CANCELLED), *events)
-    undo.call_id = undo_id("7")
+    undo.call_id = to_undo_id("7")
     story = story_of(call(), result(1)).with_undo(undo)
     assert story.state is state
     assert story.command == ("epochfence resolve undo/7" if state is State.NEEDS_A_PERSON else None)
@@ -192,25 +194,25 @@ def test_the_conversation_of_a_call_without_labels_is_read_from_its_id():
     first = call_ids.for_step("a/b c", 1, "x")
     inner = call_ids.for_step(first, "book", "inside")
     again = call_ids.for_business_key("again", inner, "1")
-    assert {conversation_of(one, {}) for one in (first, inner, again, undo_id(first))} == {"a/b c"}
-    assert (outer_of(first, {}), outer_of(inner, {})) == (None, first)
-    assert conversation_of(call_ids.for_business_key("refund", "7"), {}) is None
+    assert {get_conversation(one, {}) for one in (first, inner, again, to_undo_id(first))} == {"a/b c"}
+    assert (get_parent_id(first, {}), get_parent_id(inner, {})) == (None, first)
+    assert get_conversation(call_ids.for_business_key("refund", "7"), {}) is None
 
 
 def test_the_id_of_an_undo_fits_and_names_its_call():
     long = "x" * 256
-    assert len(undo_id(long)) < 100
-    assert (undone_by(undo_id("7"), {}), undone_by(undo_id(long), {"undoes": long})) == ("7", long)
-    assert undone_by("7", {"undoes": "8"}) is None
+    assert len(to_undo_id(long)) < 100
+    assert (get_undo_target(to_undo_id("7"), {}), get_undo_target(to_undo_id(long), {"undoes": long})) == ("7", long)
+    assert get_undo_target("7", {"undoes": "8"}) is None
 
 
 @pytest.mark.parametrize("detail", ["a/b", "100%2F", "x" * 5_000, "\x00\x1b[2J\ud800"])
 def test_a_remark_is_bounded_and_leaves_the_reason_before_the_last_slash(detail):
-    said = remarks.event_id("error: OSError", CHANCE, detail)
+    said = remarks.build_event_id("error: OSError", CHANCE, detail)
     assert said.rpartition("/")[0] == "error: OSError"
     assert said.isprintable()
-    assert remarks.remark_of(said) == ("error: OSError", remarks.bounded(detail))
-    assert len(remarks.bounded(detail)) <= remarks.DETAIL_CHARACTERS
+    assert remarks.parse_event_reason(said) == ("error: OSError", remarks.sanitize_detail(detail))
+    assert len(remarks.sanitize_detail(detail)) <= remarks.MAX_DETAIL_CHARS
 
 
 def test_credentials_in_an_error_are_hidden():

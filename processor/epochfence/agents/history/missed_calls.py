@@ -302,7 +302,7 @@ class MissedCallsReader:
         """Describe the calls nested under `path` that will not be undone. Return (succeeded, in doubt)."""
 
         def is_nested(request: ledgers.CallRequested) -> bool:
-            return bool(request.note.get("path", [])[: len(path)] == path)
+            return bool(request.metadata.get("path", [])[: len(path)] == path)
 
         done = []
         in_doubt = []
@@ -410,7 +410,7 @@ class MissedCallsReader:
             async for record in entries:
                 entry = record.entry
                 if isinstance(entry, ledgers.CallRequested) and entry.call_id in call_ids:
-                    paths.setdefault(entry.call_id, entry.note.get("path", ()))
+                    paths.setdefault(entry.call_id, entry.metadata.get("path", ()))
                 if len(paths) == len(call_ids):
                     break
         return paths
@@ -420,8 +420,12 @@ class MissedCallsReader:
 
 
 def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
-    if isinstance(entry, ledgers.CallRequested | ledgers.CallTold) and entry.note and entry.note.get("path"):
-        return str(entry.note["path"][0][1])
+    if (
+        isinstance(entry, ledgers.CallRequested | ledgers.CallReported)
+        and entry.metadata
+        and entry.metadata.get("path")
+    ):
+        return str(entry.metadata["path"][0][1])
     return None
 
 

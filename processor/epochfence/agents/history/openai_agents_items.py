@@ -30,7 +30,7 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.compat.agents.text_turns import TextTurn
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import Addition
+from epochfence.protocol.conventions.ledgers import HistoryAddition
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
@@ -55,7 +55,7 @@ class _ModelRequest:
     length: int = 0
     digest: str = ""
     bookmark: str | None = None
-    additions: tuple[Addition, ...] = ()
+    additions: tuple[HistoryAddition, ...] = ()
     handoff_targets: Collection[str] = ()
     user_text: str | None = None
     turn: Turn | None = None
@@ -152,7 +152,7 @@ class RequestRestorer:
         # 3. Store the new additions before the model reads them.
         added = await self._store_missing_items(restored, full_input)
         if added:
-            additions.append(Addition(self._prefix_digests[-1], added))
+            additions.append(HistoryAddition(self._prefix_digests[-1], added))
         self._bookmark = restored.bookmark
         self._cache_request(restored.bookmark, additions)
         items = full_input + added
@@ -178,16 +178,18 @@ class RequestRestorer:
         self._prefix_digests = _hash_prefixes(self._items, self._sub_agent)
         return replace(previous, length=0, digest=self._prefix_digests[0], additions=())
 
-    async def _load_valid_additions(self) -> list[Addition]:
+    async def _load_valid_additions(self) -> list[HistoryAddition]:
         """Load the stored additions. At the start of a turn, invalidate any anchored at the end of the input.
 
         With a short sliding window, two turns can start with identical input but need different additions.
         """
         additions = await load_additions(self._fence, self._conversation)
-        older = [addition for addition in additions if addition.after != self._prefix_digests[-1]]
+        older = [addition for addition in additions if addition.history_digest != self._prefix_digests[-1]]
         if len(older) == len(additions) or self.turn is None or not self.turn.is_unanswered:
             return additions
-        await _store_addition(self._fence, self._conversation, Addition(self._prefix_digests[-1], [], replaces=True))
+        await _store_addition(
+            self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [], replaces=True)
+        )
         return older
 
     def _is_handoff_from(self, previous: _ModelRequest) -> bool:
@@ -197,11 +199,11 @@ class RequestRestorer:
             previous.user_text,
         )
 
-    def _carry_over_notices(self, previous: _ModelRequest) -> list[Addition]:
+    def _carry_over_notices(self, previous: _ModelRequest) -> list[HistoryAddition]:
         """Copy the run's notices to the handoff target, because a run does not reread its session."""
         items = [item for addition in previous.additions for item in addition.items]
         notices = [item for item in items if _FORMAT.wrap(item).kind is MessageKind.NOTE and item not in self._items]
-        return [Addition(self._prefix_digests[-1], notices)]
+        return [HistoryAddition(self._prefix_digests[-1], notices)]
 
     async def _load_full_history(self, full_input: list[Item]) -> list[Item]:
         """Read the entire session, since the run's input may hold only its most recent items."""
@@ -223,7 +225,7 @@ class RequestRestorer:
             await self._session.add_items(added)
             return added
         try:
-            await _store_addition(self._fence, self._conversation, Addition(self._prefix_digests[-1], added))
+            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], added))
         except EntryTooLargeError:
             # Each result fit in the log on its own, so store them separately.
             for index, item in enumerate(added):
@@ -232,13 +234,13 @@ class RequestRestorer:
 
     async def _store_item(self, item: Item, restored: Restored) -> Item:
         try:
-            await _store_addition(self._fence, self._conversation, Addition(self._prefix_digests[-1], [item]))
+            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [item]))
         except EntryTooLargeError:
             calls = [call for call in (*restored.in_place, *restored.calls) if call.tool_call_id == item.get("call_id")]
             if "output" not in item or not calls:
                 raise
             item = {**item, "output": restored.left_out(calls[0])}
-            await _store_addition(self._fence, self._conversation, Addition(self._prefix_digests[-1], [item]))
+            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [item]))
         return item
 
     async def _render_result(self, call: MissedCall, restored: Restored) -> Any:
@@ -269,7 +271,7 @@ class RequestRestorer:
                 return restored.left_out(call)
         return call.answer
 
-    def _cache_request(self, bookmark: str | None, additions: list[Addition]) -> None:
+    def _cache_request(self, bookmark: str | None, additions: list[HistoryAddition]) -> None:
         handoff_targets = {
             getattr(handoff, "agent_name", None) or getattr(handoff, "name", "")
             for handoff in self._data.agent.handoffs
@@ -289,15 +291,17 @@ class RequestRestorer:
 # ---- additions ------------------------------------------------------------------------------------------------------
 
 
-async def load_additions(fence: Fence, conversation: str) -> list[Addition]:
+async def load_additions(fence: Fence, conversation: str) -> list[HistoryAddition]:
     """Return the additions that sessionless runs in any process stored for this conversation, oldest first."""
-    ledger = fence._bridge.runtime.log.ledger(ledgers.added(fence.in_log(""), conversation))
+    ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), conversation))
 
-    async def read() -> list[Addition]:
-        additions: list[Addition] = []
+    async def read() -> list[HistoryAddition]:
+        additions: list[HistoryAddition] = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             if record.entry.replaces:
-                additions = [addition for addition in additions if addition.after != record.entry.after]
+                additions = [
+                    addition for addition in additions if addition.history_digest != record.entry.history_digest
+                ]
             if record.entry.items:
                 additions.append(record.entry)
         return additions
@@ -305,17 +309,19 @@ async def load_additions(fence: Fence, conversation: str) -> list[Addition]:
     return await fence._bridge.run(read, "the conversation")
 
 
-async def _store_addition(fence: Fence, conversation: str, addition: Addition) -> None:
-    ledger = fence._bridge.runtime.log.ledger(ledgers.added(fence.in_log(""), conversation))
+async def _store_addition(fence: Fence, conversation: str, addition: HistoryAddition) -> None:
+    ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), conversation))
     await fence._bridge.run(lambda: ledger.append(addition, keep_ms=_ADDITION_RETENTION_MS), "the conversation")
 
 
-def insert_additions(items: Sequence[Item], additions: Sequence[Addition], digests: Sequence[str] = ()) -> list[Item]:
+def insert_additions(
+    items: Sequence[Item], additions: Sequence[HistoryAddition], digests: Sequence[str] = ()
+) -> list[Item]:
     """Insert each addition at its anchor, skipping items that the run already loaded from its session."""
     index_by_digest = {digest: index for index, digest in enumerate(digests or _hash_prefixes(items, ""))}
     items_by_index: dict[int, list[Item]] = {}
     for addition in additions:
-        if (index := index_by_digest.get(addition.after)) is not None:
+        if (index := index_by_digest.get(addition.history_digest)) is not None:
             inserted = items_by_index.setdefault(index, [])
             inserted += [item for item in addition.items if item not in items[index:] and item not in inserted]
     merged = list(items)

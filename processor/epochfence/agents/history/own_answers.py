@@ -42,11 +42,11 @@ def select_requests_to_check(
         for record in entries
         if isinstance(record.entry, TurnMark) and record.entry.bookmark
     }
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.metadata.get("path")]
     if site_ids is not None:
-        requests = [request for request in requests if request.entry.note["path"][0][0] in site_ids]
+        requests = [request for request in requests if request.entry.metadata["path"][0][0] in site_ids]
     unfinished = [
-        request for request in requests if request.number > end_by_turn.get(request.entry.note.get(TURN_ID, ""), 0)
+        request for request in requests if request.number > end_by_turn.get(request.entry.metadata.get(TURN_ID, ""), 0)
     ]
     return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
 
@@ -55,7 +55,7 @@ def find_bypassed_requests(
     entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, tool_call_ids: Container[str]
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.metadata.get("path")]
     return [request for request in requests if _get_tool_call_id(request) in tool_call_ids][-_MAX_CHECKED:]
 
 
@@ -80,4 +80,4 @@ def _reflects_outcome(result: Any, state: CallState | None) -> bool:
 
 
 def _get_tool_call_id(request: LedgerRecord[CallRequested]) -> str:
-    return str(request.entry.note["path"][0][1])
+    return str(request.entry.metadata["path"][0][1])

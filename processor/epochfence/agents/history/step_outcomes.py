@@ -18,7 +18,7 @@ from epochfence.calls.conversations import IS_AWAITED
 from epochfence.calls.runtime import Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallTold
+from epochfence.protocol.conventions.ledgers import CallReported
 from epochfence.system.bounded_dict import BoundedDict
 
 TOOL_CALL = "tool_call"
@@ -101,4 +101,4 @@ class StepOutcomes:
         """Write the remaining deliveries to the log, unless the application never called `fence.missed`."""
         while self._was_missed_called and self._returned:
             (conversation, call_id), metadata = self._returned.popitem()
-            await call_log.ledger(ledgers.conversation(conversation)).append(CallTold(call_id, agent, metadata))
+            await call_log.ledger(ledgers.conversation(conversation)).append(CallReported(call_id, agent, metadata))

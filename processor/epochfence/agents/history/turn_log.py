@@ -25,7 +25,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.agents.text_receipts import TextReceipts
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, TurnMark
 
 log = Log()
 
@@ -72,7 +72,7 @@ class TurnLog:
     async def adopt(self, call_ids: Sequence[str]) -> None:
         """Assign calls that have no turn id to the current turn, so that rolling it back includes them."""
         if call_ids and self._mark is not None and self._mark.is_declared:
-            await self._append(replace(self._mark, adopts=tuple(call_ids)))
+            await self._append(replace(self._mark, adopted_call_ids=tuple(call_ids)))
 
     async def end(self, reply: str | None) -> None:
         """Record the end of the turn. Pass the model's final text as `reply` if it is not in the history yet."""
@@ -103,7 +103,7 @@ class TurnLog:
         """Follow the `after` links back to a finished turn and return its bookmark, if any (rule 2)."""
         assert self._mark is not None
         current_turn = self._mark.turn
-        target_turn = self._mark.after
+        target_turn = self._mark.previous_turn
         has_other_turns = False
         rolled_back = set()
         entries: Any = self._ledger.iter_newest_first(head)
@@ -112,17 +112,19 @@ class TurnLog:
                 entry = record.entry
                 if target_turn is None:
                     return None
-                if isinstance(entry, CallTakenBack):
+                if isinstance(entry, CallRolledBack):
                     rolled_back.add(entry.call_id)
                 if not isinstance(entry, TurnMark) or entry.agent != self._agent:
                     continue
-                has_other_turns |= entry.is_declared and entry.turn != current_turn and entry.after != target_turn
+                has_other_turns |= (
+                    entry.is_declared and entry.turn != current_turn and entry.previous_turn != target_turn
+                )
                 if entry.turn != target_turn:
                     continue
                 self._rolled_back_by_turn[entry.turn] = set(rolled_back)
                 if entry.bookmark is not None and entry.turn != current_turn:
                     return entry.bookmark
-                target_turn = entry.after
+                target_turn = entry.previous_turn
         if has_other_turns and not self._rolled_back_by_turn:
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
@@ -138,10 +140,10 @@ class TurnLog:
         async with aclosing(entries):
             async for record in entries:
                 entry = record.entry
-                if isinstance(entry, TurnMark) and entry.turn == self._mark.after != self._mark.turn:
+                if isinstance(entry, TurnMark) and entry.turn == self._mark.previous_turn != self._mark.turn:
                     break
-                is_current = isinstance(entry, CallRequested) and entry.note.get(TURN_ID) == self._mark.turn
-                if is_current and not entry.note["inside"]:
+                is_current = isinstance(entry, CallRequested) and entry.metadata.get(TURN_ID) == self._mark.turn
+                if is_current and not entry.metadata["inside"]:
                     call_ids.add(entry.call_id)
         return call_ids
 

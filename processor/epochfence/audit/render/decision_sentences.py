@@ -8,7 +8,7 @@ the CLI options that select the log, and are appended to suggested commands.
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
 
-from epochfence.protocol.conventions.closings import Closer, closing_of, prepares_keeping
+from epochfence.protocol.conventions.closings import Closer, opens_operator_epoch, parse_resolution
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
@@ -127,8 +127,8 @@ def explain_decision(decision: Decision) -> str:
     elif decision.reason is Reason.CONFLICT and decision.event is EventType.TOOL_CALL:
         template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
     elif state_after(decision) is State.KEPT:
-        template = _KEPT_TEMPLATES[closing_of(decision).by]
-    elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
+        template = _KEPT_TEMPLATES[parse_resolution(decision).closed_by]
+    elif decision.verdict is Verdict.FENCE and opens_operator_epoch(decision):
         return f"Fenced: epoch {decision.live_epoch} is live now, so that an operator can close the call. No undo runs."
     sentences = [
         template.format(

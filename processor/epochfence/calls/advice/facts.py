@@ -18,8 +18,8 @@ from epochfence.clients.outcomes import Cancelled, Escalated, UnderWay
 from epochfence.clients.tool_errors.declaration import strip_advice
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers, remarks
-from epochfence.protocol.conventions.relations import KEY, LINEAGE, TRANSACTION
-from epochfence.protocol.conventions.tries import Ending, Tries, tries
+from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, TRANSACTION
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts, attempts_ledger
 
 
 async def load_request_inputs(
@@ -40,12 +40,12 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
     """Load the inputs that are the same for every caller."""
     if state.reason == TAKEN_BACK:
         return AdviceInputs()
-    attempts = Tries()
+    attempts = Attempts()
     if tool.finishes:
-        attempts = await services.call_log.ledger(tries(to_call_ref(state))).fetch_newest_entry() or attempts
+        attempts = await services.call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
-        lookup_found_nothing = attempts.ending is Ending.ABSENT and not await _read_nested_calls(
+        lookup_found_nothing = attempts.outcome is AttemptOutcome.NO_EFFECT and not await _read_nested_calls(
             services.call_log, state
         )
     except LogError:
@@ -54,8 +54,8 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
     return AdviceInputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
-        has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.begun),
-        is_rolled_back=attempts.ending is Ending.TAKEN_BACK,
+        has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.started_count),
+        is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,
         lands_within_ms=tool.settle_ms + (tool.linger_ms if is_past_deadline else tool.timeout_ms),
         wait_timeout_ms=services.wait_timeout_ms,
     )
@@ -80,14 +80,14 @@ async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Ru
         return tool.undo is not None
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
     # The undo could also remove the effect of an expired call that had the same key.
-    if KEY in labels and await has_earlier_effect(call_log, to_call_ref(state)):
+    if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):
         return False
     return await _can_undo_nested_calls(call_log, tools, state, {state.call_id})
 
 
-async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.InnerCallEntry]:
+async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
     labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
-    ledger = call_log.ledger(ledgers.inner(labels.get(LINEAGE, str(to_call_ref(parent)))))
+    ledger = call_log.ledger(ledgers.nested_calls(labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))))
     return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
 
 
@@ -114,7 +114,7 @@ async def _can_undo_nested_calls(
 
 async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:
     """Read the tool error that aborted the call, or return None if it was aborted for another reason."""
-    if not state.reason.startswith(remarks.ERROR):
+    if not state.reason.startswith(remarks.ERROR_PREFIX):
         return None
     detail = await call_log.read_error_detail(state.call_id)
-    return ErrorSummary(state.reason.removeprefix(remarks.ERROR), strip_advice(detail))
+    return ErrorSummary(state.reason.removeprefix(remarks.ERROR_PREFIX), strip_advice(detail))

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from epochfence.calls.call_log import has_no_effect
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
-from epochfence.protocol.conventions.remarks import ERROR
+from epochfence.protocol.conventions.remarks import ERROR_PREFIX
 
 AbortedState = Compensating | Compensated | Escalated
 
@@ -115,7 +115,9 @@ def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
     if is_unwanted or inputs.has_used_all_attempts:
         return Advice.DO_NOT_REPEAT
     if not inputs.deduplicates_repeats:
-        can_be_checked = effect is ReportedEffect.UNKNOWN and inputs.is_standalone and state.reason.startswith(ERROR)
+        can_be_checked = (
+            effect is ReportedEffect.UNKNOWN and inputs.is_standalone and state.reason.startswith(ERROR_PREFIX)
+        )
         return Advice.CHECK_FIRST if can_be_checked else Advice.DO_NOT_REPEAT
     if effect is ReportedEffect.UNDER_WAY or (effect is ReportedEffect.UNKNOWN and inputs.reruns_if_no_effect):
         return Advice.REPEAT_UNCHANGED

@@ -20,7 +20,7 @@ from epochfence.calls.advice.rules import (
 )
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Escalated, Kept
-from epochfence.protocol.conventions.remarks import ERROR
+from epochfence.protocol.conventions.remarks import ERROR_PREFIX
 
 ADVICE = {
     Advice.RETRY: "You may retry it, correct it, or try something else.",
@@ -117,7 +117,7 @@ def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
     if inputs.error is not None and kind in ("error", "deadline", "unknown"):
         return f"it failed ({': '.join(filter(None, inputs.error))})"
     if kind == "error":
-        return f"it failed ({state.reason.removeprefix(ERROR)})"
+        return f"it failed ({state.reason.removeprefix(ERROR_PREFIX)})"
     if kind == "cancelled" and inputs.is_cancelled_by_framework:
         return "the program stopped waiting for it"
     return _CAUSE_MESSAGES.get(kind, "it was interrupted")
@@ -125,7 +125,7 @@ def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
 
 def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
     duration = _format_duration(inputs.lands_within_ms)
-    if not state.reason.startswith(ERROR):
+    if not state.reason.startswith(ERROR_PREFIX):
         duration += ", or longer if the first request still runs"
     wait = f"A retry with the same arguments waits for the undo, which can take {duration}."
     if inputs.lands_within_ms > inputs.wait_timeout_ms:

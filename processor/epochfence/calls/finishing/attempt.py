@@ -34,8 +34,8 @@ from epochfence.clients.function_runner import (
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.remarks import ERROR
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.remarks import ERROR_PREFIX
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
 
@@ -207,7 +207,7 @@ class FinishingAttempt:
     async def _report_no_effect(self, refusal: NoEffect) -> None:
         await self._lease.stop_renewing()
         if self._may_have_prior_effect:
-            self.error_reason = f"{ERROR}{type(refusal.__cause__ or refusal).__name__}"
+            self.error_reason = f"{ERROR_PREFIX}{type(refusal.__cause__ or refusal).__name__}"
             await self._record_attempt_end(lands_until_ms=0)
         else:
             await report_refusal(self._services, self._call, self._running, refusal)
@@ -219,18 +219,18 @@ class FinishingAttempt:
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms, drop=drop)
-        if attempts.ending not in (None, Ending.KEPT):
+        if attempts.outcome not in (None, AttemptOutcome.KEPT):
             # The undo may already have run. This triggers it again, so that it covers this attempt.
             await self._call.send_unknown(reason)
 
-    async def _record_attempt_end(self, lands_until_ms: int, *, drop: bool = False) -> Tries:
+    async def _record_attempt_end(self, lands_until_ms: int, *, drop: bool = False) -> Attempts:
         attempt_number = self._running.attempt
         until_ms = max(lands_until_ms, rules.reserved_until_ms(self._call.options, self.retry_at_ms))
         if self.retry_at_ms:
             # Keep other replicas from closing the call while its caller waits to retry.
             until_ms = max(until_ms, self._retry_after_ms)
 
-        def transition(attempts: Tries) -> Tries:
+        def transition(attempts: Attempts) -> Attempts:
             updated = rules.end_attempt(attempts, attempt_number, until_ms, self._retry_after_ms)
             return rules.mark_dropped(updated, attempt_number) if drop else updated
 
@@ -244,7 +244,7 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     """
     transition = partial(rules.mark_refused, attempt_number=running.attempt)
     attempts = await retry(partial(call.ledger.update, transition))
-    if attempts.ending is Ending.KEPT or attempts.begun != running.attempt:
+    if attempts.outcome is AttemptOutcome.KEPT or attempts.started_count != running.attempt:
         return
     try:
         await retry(partial(roll_back_nested_calls, services, running.run, refusal))

@@ -29,8 +29,8 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Fail
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
-from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
+from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.system.tasks import RunningTasks
 
 DELIVERY_RETENTION_S = 24 * 3600
@@ -130,7 +130,7 @@ class DeliveryTracker:
 
     async def record_request(self, delivery: Delivery) -> None:
         """Record a call before its tool starts, and catch up on the preceding entries."""
-        entry = CallRequested(delivery.call_id, delivery.tool, self._agent, note=self._build_metadata(delivery))
+        entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
         self.record_client_write(delivery.environment, delivery.digest)
@@ -147,14 +147,14 @@ class DeliveryTracker:
         self._peer_requests.pop(delivery.call_id, None)
         self.pending[delivery.call_id] = delivery
         return self._append_in_background(
-            CallAwaited(delivery.call_id, delivery.tool, self._agent, note=self._build_metadata(delivery))
+            CallUnreported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         )
 
     def mark_received(self, delivery: Delivery) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
         if self.pending.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
-            self._append_in_background(CallTold(delivery.call_id, self._agent, {"by": self._replica_id}))
+            self._append_in_background(CallReported(delivery.call_id, self._agent, {"by": self._replica_id}))
 
     def record_client_write(self, environment: str, digest: str) -> None:
         """Mark the account's latest peer request as followed by a different write, so that a repeat is no retry."""
@@ -215,23 +215,23 @@ class DeliveryTracker:
     def _apply_record(self, record: LedgerRecord[ConversationEntry]) -> None:
         """Apply another replica's entry, unless the call's client is connected to this replica."""
         entry = record.entry
-        if not isinstance(entry, CallRequested | CallAwaited | CallTold) or entry.note is None:
+        if not isinstance(entry, CallRequested | CallUnreported | CallReported) or entry.metadata is None:
             return
         existing = self.pending.get(entry.call_id) or self._peer_requests.get(entry.call_id)
-        if entry.note["by"] == self._replica_id or (existing is not None and existing.has_client):
+        if entry.metadata["by"] == self._replica_id or (existing is not None and existing.has_client):
             return
         self._peer_requests.pop(entry.call_id, None)
-        if isinstance(entry, CallTold):
+        if isinstance(entry, CallReported):
             self.pending.pop(entry.call_id, None)
             return
-        at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - entry.note["at_ms"]) / 1000
+        at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - entry.metadata["at_ms"]) / 1000
         delivery = existing or Delivery(
-            entry.call_id, entry.tool, at_s, **{name: entry.note[name] for name in _STORED_FIELDS}
+            entry.call_id, entry.tool, at_s, **{name: entry.metadata[name] for name in _STORED_FIELDS}
         )
         delivery.entry_number = record.number
-        if isinstance(entry, CallAwaited):
-            delivery.has_write_after = entry.note["has_write_after"]
-            delivery.refused_for = entry.note["refused_for"]
+        if isinstance(entry, CallUnreported):
+            delivery.has_write_after = entry.metadata["has_write_after"]
+            delivery.refused_for = entry.metadata["refused_for"]
             self.pending[entry.call_id] = delivery
             return
         self.record_client_write(delivery.environment, delivery.digest)
@@ -315,7 +315,11 @@ class DeliveryTracker:
             remaining_ms = (
                 max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS) - self._call_log.now_ms()
             )
-            if isinstance(state, Permit | Compensating) and attempts.ending in (None, Ending.KEPT) and remaining_ms > 0:
+            if (
+                isinstance(state, Permit | Compensating)
+                and attempts.outcome in (None, AttemptOutcome.KEPT)
+                and remaining_ms > 0
+            ):
                 return remaining_ms / 1000
             if delivery.status is EffectStatus.RUNNING:
                 delivery.set_outcome(EffectStatus.UNKNOWN)

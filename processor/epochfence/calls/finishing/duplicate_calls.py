@@ -27,8 +27,8 @@ from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_CACHED_CONVERSATIONS = 10_000
@@ -72,26 +72,26 @@ class DuplicateIndex:
         entry = record.entry
         if isinstance(entry, CallRequested):
             self._record_key(entry)
-        if isinstance(entry, CallRequested) and entry.target is not None:
-            key = entry.tool, entry.target, entry.outer
+        if isinstance(entry, CallRequested) and entry.request_digest is not None:
+            key = entry.tool, entry.request_digest, entry.parent_id
             duplicates = self.requests_by_key.setdefault(key, [])
             self.first_positions.setdefault((key, entry.first_id), len(duplicates))
             # If the call has expired from the log, this request reopens it.
             self.succeeded.discard(entry.call_id)
             duplicates.append(LedgerRecord(record.number, record.at_ms, entry))
-        elif isinstance(entry, CallAwaited):
+        elif isinstance(entry, CallUnreported):
             self.abandoned_at.setdefault(entry.call_id, record.number)
-        elif isinstance(entry, CallTold):
+        elif isinstance(entry, CallReported):
             self.reported.add(entry.call_id)
 
     def _record_key(self, entry: CallRequested) -> None:
-        key = entry.tool, entry.target, entry.outer
+        key = entry.tool, entry.request_digest, entry.parent_id
         if self.key_by_call_id.setdefault(entry.call_id, key) != key:
             self.key_by_call_id[entry.call_id] = None
 
     def duplicates_before(self, request: CallRequested) -> Iterator[LedgerRecord[CallRequested]]:
         """Yield the duplicates that precede this call's first request, newest first."""
-        key = request.tool, request.target, request.outer
+        key = request.tool, request.request_digest, request.parent_id
         duplicates = self.requests_by_key.get(key, [])
         end = self.first_positions.get((key, request.first_id), len(duplicates))
         return map(duplicates.__getitem__, reversed(range(end)))
@@ -101,7 +101,7 @@ class DuplicateIndex:
         unreported = self.abandoned_at.keys() - self.reported
         if not unreported:
             return []
-        key = request.tool, request.target, request.outer
+        key = request.tool, request.request_digest, request.parent_id
         position = self.first_positions.get((key, request.first_id))
         if position is not None:
             request_number = self.requests_by_key[key][position].number
@@ -111,7 +111,7 @@ class DuplicateIndex:
     def directly_follows_abandoned(self, request: CallRequested, first_id: str) -> bool:
         """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
         earlier = next(self.duplicates_before(request), None)
-        key = request.tool, request.target, request.outer
+        key = request.tool, request.request_digest, request.parent_id
         position = self.first_positions.get((key, request.first_id))
         if earlier is None or position is None or earlier.entry.first_id != first_id:
             return False
@@ -123,7 +123,7 @@ class DuplicateIndex:
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the duplicates that were requested after `abandoned_id` was abandoned, newest first."""
         abandoned_at = self.abandoned_at.get(abandoned_id, self.entry_count)
-        duplicates = self.requests_by_key.get((request.tool, request.target, request.outer), [])
+        duplicates = self.requests_by_key.get((request.tool, request.request_digest, request.parent_id), [])
         return [
             later
             for later in duplicates[::-1]
@@ -193,7 +193,7 @@ class DuplicateDetector:
             return False
         call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         is_other_tool = self._get_tool_scope(call.tool) != self._get_tool_scope(entry.tool)
-        return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.target
+        return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.request_digest
 
     def _get_tool_scope(self, name: str) -> str:
         """Return an identifier that stays the same when a tool is renamed."""
@@ -264,5 +264,5 @@ class DuplicateDetector:
 
 
 def _failed_before_start(state: CallState | None) -> bool:
-    kind = no_effect_reason(state.payload).kind if isinstance(state, Failed) else None
-    return kind in (NoEffectKind.SAME_AS, NoEffectKind.NOT_STARTED)
+    kind = parse_no_effect_reason(state.payload).kind if isinstance(state, Failed) else None
+    return kind in (NoEffectKind.DUPLICATE, NoEffectKind.NOT_STARTED)

@@ -16,7 +16,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.tries_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.run_state import Run
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.conventions.tries import Attempts
 from epochfence.system.lazy_timer import LazyTimer
 
 _MIN_FINISHING_LEASE_MS = 2_000
@@ -46,7 +46,7 @@ class AttemptLease:
     async def acquire_first(self) -> bool:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         attempts = await self._renew(self._duration_ms)
-        return attempts.begun == 1 and attempts.ending is None
+        return attempts.started_count == 1 and attempts.outcome is None
 
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
@@ -55,8 +55,8 @@ class AttemptLease:
         self._run.restart_timeout(self._run.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
         return (
-            attempts.begun == attempt_number
-            and attempts.ending is None
+            attempts.started_count == attempt_number
+            and attempts.outcome is None
             and self._is_confirmed_in_time(requested_at_s, expires_ms)
         )
 
@@ -112,17 +112,17 @@ class AttemptLease:
         while self._call_log.has_ledgers:
             duration_ms = max(self._duration_ms, (self._call_log.now_ms() - started_ms) // _AGE_TO_LEASE_RATIO)
             with suppress(ClusterError):
-                if (await self._renew(duration_ms)).ending is not None:
+                if (await self._renew(duration_ms)).outcome is not None:
                     return
             await asyncio.sleep(duration_ms / 2_000)
 
-    async def _renew(self, duration_ms: int) -> Tries:
+    async def _renew(self, duration_ms: int) -> Attempts:
         expires_ms = self._call_log.now_ms() + duration_ms
         return await self._ledger.update(
             lambda attempts: self._with_landing_time(rules.renew_lease(attempts, expires_ms), duration_ms)
         )
 
-    def _with_landing_time(self, attempts: Tries, duration_ms: int) -> Tries:
+    def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
         """Add the latest time at which this attempt's request can take effect at the backend.
 
         A finishing call does not need this, because its lease already covers its whole timeout.

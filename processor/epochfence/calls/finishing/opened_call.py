@@ -21,10 +21,10 @@ from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import FinishedBy, finished_why
+from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
-from epochfence.protocol.conventions.remarks import Why
-from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason
@@ -60,14 +60,14 @@ class OpenedCall:
         """Read the call's resource claims and saved state. Return None if it has resources but has not started."""
         if not self.has_resources:
             return StartEntry({})
-        return await self.call_log.ledger(ledgers.start(self.ref)).fetch_newest_entry()
+        return await self.call_log.ledger(ledgers.tool_start(self.ref)).fetch_newest_entry()
 
     async def send_success(self, result: bytes, finished_by: FinishedBy | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
         If the result is too large and the tool has no placeholder for it, forward recovery is abandoned.
         """
-        reason = "" if finished_by is None else finished_why(finished_by, is_resent=is_resent)
+        reason = "" if finished_by is None else format_finished_reason(finished_by, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
             decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)
@@ -76,7 +76,7 @@ class OpenedCall:
         else:
             if decision.reason is not Reason.OVERSIZED:
                 return
-        await self.drop(Why.SIZE)
+        await self.drop(ReasonCode.RESULT_TOO_LARGE)
 
     async def send_refusal(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
@@ -95,8 +95,8 @@ class OpenedCall:
 
     async def drop(self, reason: str) -> None:
         """Stop forward recovery, so that the call is undone or escalated."""
-        attempts = await retry(partial(self.ledger.set_outcome, Ending.DROPPED))
-        if attempts.ending is not Ending.KEPT:
+        attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.DROPPED))
+        if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:

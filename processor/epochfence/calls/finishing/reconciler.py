@@ -22,16 +22,16 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.finishing import FinishedBy, kept_why
-from epochfence.protocol.conventions.remarks import Why
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.finishing import FinishedBy, format_kept_reason
+from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 
 _OUTCOME_BY_ACTION = {
-    FinishingAction.KEEP: Ending.KEPT,
-    FinishingAction.CLOSE: Ending.ABSENT,
-    FinishingAction.UNDO: Ending.DROPPED,
+    FinishingAction.KEEP: AttemptOutcome.KEPT,
+    FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT,
+    FinishingAction.UNDO: AttemptOutcome.DROPPED,
 }
 
 
@@ -46,10 +46,10 @@ class Reconciler:
         self._call = call
         self._call_log = call.call_log
         self._run = run
-        self._nested_ledger = call.call_log.ledger(ledgers.inner(lineage))
+        self._nested_ledger = call.call_log.ledger(ledgers.nested_calls(lineage))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
-    async def reconcile(self, effect: Effect) -> Tries:
+    async def reconcile(self, effect: Effect) -> Attempts:
         """Return the final attempt state if the call is not kept. `effect` is passed to `lookup`.
 
         Raises NoAnswer after keeping the call, so that the compensator sends nothing more. Raises PersonNeeded to
@@ -58,9 +58,9 @@ class Reconciler:
         while True:
             was_running = self._open_calls.is_tool_running(self._run.call_id)
             snapshot = await self._call.ledger.read()
-            if snapshot.attempts.ending is Ending.KEPT:
+            if snapshot.attempts.outcome is AttemptOutcome.KEPT:
                 await self._close_as_kept(snapshot.attempts)
-            if snapshot.attempts.ending is not None:
+            if snapshot.attempts.outcome is not None:
                 return snapshot.attempts
             start = await self._call.read_start()
             nested_head = await self._nested_ledger.fetch_head()
@@ -72,7 +72,7 @@ class Reconciler:
             # A closed ledger means that a replica of an older release has started to undo the nested calls.
             is_nested_undo_started = nested_head is not None and nested_head.count > 0 and nested_head.closed
             if _is_cancelled_or_closed(open_call) or is_nested_undo_started:
-                await self._call.ledger.set_outcome(Ending.TAKEN_BACK)
+                await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
                 continue
             inputs = FinishingInputs(
                 snapshot.attempts,
@@ -94,7 +94,7 @@ class Reconciler:
         elif action is FinishingAction.LOOKUP:
             await self._run_lookup(effect, snapshot, is_last=inputs.now_ms >= settled_ms)
         elif action is FinishingAction.ESCALATE:
-            raise PersonNeeded(Why.NO_UNDO.value)
+            raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
             dispatched = self._recovery.require_live_call(self._run).undo_decision
             assert dispatched is not None, "a compensation has its decision"
@@ -108,9 +108,9 @@ class Reconciler:
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_last: bool) -> None:
         """Run `lookup` and send any result. That starts a new epoch, whose compensation gets it as `evidence`."""
         try:
-            result = await self._lookups.run(effect, snapshot.attempts.begun)
+            result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:
-            await self._call.ledger.update(partial(rules.mark_refused, attempt_number=snapshot.attempts.begun))
+            await self._call.ledger.update(partial(rules.mark_refused, attempt_number=snapshot.attempts.started_count))
         except NoAnswer:
             raise
         except Exception as error:
@@ -122,12 +122,12 @@ class Reconciler:
             if result is not None:
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _close_as_kept(self, attempts: Tries) -> NoReturn:
+    async def _close_as_kept(self, attempts: Attempts) -> NoReturn:
         """Send the compensation's OK. All replicas use one execution_id, so a second OK is a harmless duplicate."""
-        assert attempts.answer_seq is not None, "a kept call has an answer"
+        assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
         incarnation, epoch = self._run.token
-        event_id = new_id(kept_why(attempts.answer_seq))
+        event_id = new_id(format_kept_reason(attempts.result_seq))
         outcome_fields = KEPT_EXECUTION_ID, Outcome.OK, None
         sender_fields = self._call_log.source, connection.now_ms()
         await connection.append(

@@ -21,8 +21,8 @@ from epochfence.clients.outcomes import Escalated, Kept, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.remarks import Why
-from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.tries import Attempts
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
@@ -30,7 +30,7 @@ from epochfence.protocol.vocabulary import Cause
 async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:
     """Release the lease of an attempt whose process has exited, so that reconciliation starts immediately."""
     lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms
-    ledger = AttemptLedger(call_log, to_call_ref(permit), Tries())
+    ledger = AttemptLedger(call_log, to_call_ref(permit), Attempts())
     await ledger.update(partial(rules.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
 
 
@@ -46,7 +46,7 @@ async def report_late_outcome(call_log: CallLog, run: Run, tool_result: Awaitabl
     if run.task is not None:
         await asyncio.wait([run.task])
     ref = CallRef(run.call_id, run.incarnation)
-    call = OpenedCall(call_log, run.tool, ref, AttemptLedger(call_log, ref, Tries()), bool(run.resources))
+    call = OpenedCall(call_log, run.tool, ref, AttemptLedger(call_log, ref, Attempts()), bool(run.resources))
     if isinstance(outcome, bytes):
         await call.send_success(outcome, FinishedBy.LATE_ANSWER)
     elif outcome is not None:
@@ -62,4 +62,6 @@ async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
     if isinstance(state, Escalated) and not isinstance(state, Kept):
         call_fields = state.call_id, state.epoch, state.incarnation
         sender_fields = call_log.source, call_log.connection.now_ms()
-        await call_log.connection.append(Timeout(new_id(Why.LATE_ANSWER), *call_fields, Cause.OPERATOR, *sender_fields))
+        await call_log.connection.append(
+            Timeout(new_id(ReasonCode.LATE_RESULT), *call_fields, Cause.OPERATOR, *sender_fields)
+        )

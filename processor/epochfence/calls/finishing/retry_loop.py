@@ -36,14 +36,14 @@ from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import CLAIMS
-from epochfence.protocol.conventions.tries import Ending
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL
+from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import Slot
 
-_OUTCOME_BY_ACTION = {FinishingAction.CLOSE: Ending.ABSENT, FinishingAction.UNDO: Ending.DROPPED}
+_OUTCOME_BY_ACTION = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
 _NEVER_MS = 2**62
 
 
@@ -68,7 +68,7 @@ class RetryLoop:
         ledger = AttemptLedger(
             services.call_log, ref, initial_attempts(services.get_opened_ms(run.call_id), timeout_ms)
         )
-        call = OpenedCall(services.call_log, run.tool, ref, ledger, CLAIMS in tool_call.labels)
+        call = OpenedCall(services.call_log, run.tool, ref, ledger, CLAIMS_LABEL in tool_call.labels)
         self._services = services
         self._request = request
         self._prerequisites = prerequisites
@@ -168,7 +168,7 @@ class RetryLoop:
                 continue
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
-            if action in _OUTCOME_BY_ACTION and inputs.attempts.ending is None:
+            if action in _OUTCOME_BY_ACTION and inputs.attempts.outcome is None:
                 await self._call.ledger.compare_and_set(
                     self._snapshot, rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
                 )
@@ -215,7 +215,7 @@ class RetryLoop:
     def _has_stale_escalation(self, state: CallState) -> bool:
         """Whether the call is escalated but will close automatically, as happens after all replicas were down."""
         return isinstance(state, Escalated) and rules.closes_automatically(
-            self._call.options, self._snapshot.attempts.ending
+            self._call.options, self._snapshot.attempts.outcome
         )
 
     def _to_loop_time_s(self, at_ms: int | None) -> float:
@@ -260,7 +260,7 @@ class RetryLoop:
             has_result=self._has_result or self.run.phase is RunPhase.SUCCEEDED,
             is_running_locally=open_calls.is_tool_running(call_id),
             can_retry=self.can_wait_ms(self._snapshot.attempts.retry_after_ms - self._call.call_log.now_ms())
-            and self._call.tool.has_attempt_after(self._snapshot.attempts.begun)
+            and self._call.tool.has_attempt_after(self._snapshot.attempts.started_count)
             and not is_parent_finished
             and not has_lost_resources,
             opened_ms=self._tool_call.occurred_at_ms,
@@ -274,7 +274,7 @@ class RetryLoop:
         """Refresh the call's start entry and attempt state. If it was cancelled, record that outcome first."""
         open_call = self._services.open_calls.calls.get(self.run.call_id)
         if self._is_cancelled or (open_call is not None and open_call.is_cancelled):
-            await self._call.ledger.set_outcome(Ending.TAKEN_BACK)
+            await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
         if not self._has_started:
             start = await self._call.read_start()
             self._has_started = start is not None
@@ -313,7 +313,7 @@ class RetryLoop:
         if self._is_attempt_running and overdue_in_s > 0:
             self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(overdue_in_s * 1000))
             return
-        running = self._build_running_call(self._snapshot.attempts.begun)
+        running = self._build_running_call(self._snapshot.attempts.started_count)
         effect = build_lookup_effect(running, self._before_state, self._request.labels)
         try:
             result = await self._await_interruptibly(self._lookups.run(effect, running.attempt), self._deadline_s)
@@ -345,7 +345,7 @@ class RetryLoop:
             self._snapshot = acquired
             self.run.apply(RunEvent.PREPARED)
             self._next_slot = None
-            self._spawn_attempt(self._run_attempt(acquired.attempts.begun, is_retry=is_retry), slot)
+            self._spawn_attempt(self._run_attempt(acquired.attempts.started_count, is_retry=is_retry), slot)
 
     @property
     def _is_waiting_for_slot(self) -> bool:
@@ -359,7 +359,7 @@ class RetryLoop:
     async def _fence_if_open(self, state: CallState) -> RunOutcome:
         call_log, history = self._call.call_log, self._history
         now_ms = call_log.connection.now_ms()
-        is_rolled_back = self._snapshot.attempts.ending is Ending.TAKEN_BACK
+        is_rolled_back = self._snapshot.attempts.outcome is AttemptOutcome.ROLLED_BACK
         has_raised = self._latest_attempt is not None and self._latest_attempt.error_reason != ""
         if isinstance(state, Permit) and self._latest_attempt is not None and has_raised and not is_rolled_back:
             await self._call.send_unknown(self._latest_attempt.error_reason)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 LEASE_MARGIN_MS = 2_000
 """Grace period for a renewal that arrives after the lease has expired."""
@@ -42,7 +42,7 @@ class FinishOptions(NamedTuple):
 class FinishingInputs:
     """What one process knows about a call in doubt."""
 
-    attempts: Tries
+    attempts: Attempts
     now_ms: int
     has_result: bool = False
     """A result is in the log or is being sent."""
@@ -90,17 +90,17 @@ class FinishingStep(NamedTuple):
 
 
 _ACTION_BY_OUTCOME = {
-    Ending.KEPT: FinishingAction.KEEP,
-    Ending.ABSENT: FinishingAction.CLOSE,
-    Ending.DROPPED: FinishingAction.UNDO,
-    Ending.TAKEN_BACK: FinishingAction.UNDO,
+    AttemptOutcome.KEPT: FinishingAction.KEEP,
+    AttemptOutcome.NO_EFFECT: FinishingAction.CLOSE,
+    AttemptOutcome.DROPPED: FinishingAction.UNDO,
+    AttemptOutcome.ROLLED_BACK: FinishingAction.UNDO,
 }
 
 
 def next_step(options: FinishOptions, inputs: FinishingInputs) -> FinishingStep:
     """Choose the next step for a call that has not committed."""
-    if inputs.attempts.ending is not None:
-        return FinishingStep(_ACTION_BY_OUTCOME[inputs.attempts.ending])
+    if inputs.attempts.outcome is not None:
+        return FinishingStep(_ACTION_BY_OUTCOME[inputs.attempts.outcome])
     if inputs.has_result:
         return FinishingStep(FinishingAction.KEEP)
     is_running = inputs.is_running_locally or inputs.now_ms < lease_end_ms(inputs.attempts)
@@ -154,28 +154,28 @@ def _schedule_actions(
     return schedule
 
 
-def takeover_ms(attempts: Tries, *, age_ms: int) -> int | None:
+def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
     """Return when a repeated request may start the next attempt, or None if it never may (rule 6)."""
-    return attempts.runs_until_ms if attempts.ending is None and age_ms < KEY_LIFETIME_MS else None
+    return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
 
 
-def deadline_ms(attempts: Tries, settle_ms: int) -> int:
+def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
     """Return the deadline of the latest retry, which has its own timeout, or 0 if there is none (rule 6)."""
-    return attempts.lands_until_ms - settle_ms if attempts.begun > 1 else 0
+    return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0
 
 
-def lease_end_ms(attempts: Tries) -> int:
+def lease_end_ms(attempts: Attempts) -> int:
     """Return when the running attempt's process is presumed dead, or 0 if no attempt is running."""
-    if not attempts.runs_until_ms:
+    if not attempts.lease_until_ms:
         return 0
-    return attempts.runs_until_ms + LEASE_MARGIN_MS
+    return attempts.lease_until_ms + LEASE_MARGIN_MS
 
 
-def settled_at_ms(attempts: Tries, settle_ms: int) -> int:
+def settled_at_ms(attempts: Attempts, settle_ms: int) -> int:
     """Return the time after which no attempt's request can land, unless a lease is renewed."""
     running_settles_ms = 0
-    if attempts.runs_until_ms:
-        running_settles_ms = attempts.runs_until_ms + settle_ms
+    if attempts.lease_until_ms:
+        running_settles_ms = attempts.lease_until_ms + settle_ms
     return max(attempts.lands_until_ms, running_settles_ms)
 
 
@@ -190,73 +190,73 @@ def reserved_until_ms(options: FinishOptions, retry_at_ms: int) -> int:
     return retry_at_ms + LEASE_MARGIN_MS
 
 
-def effect_may_remain(options: FinishOptions, outcome: Ending | None) -> bool:
+def effect_may_remain(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether a fenced call may leave an effect that has not been rolled back, which a repeat would duplicate."""
-    return outcome in (None, Ending.KEPT) or (outcome is Ending.DROPPED and not options.has_undo)
+    return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.DROPPED and not options.has_undo)
 
 
-def closes_automatically(options: FinishOptions, outcome: Ending | None) -> bool:
+def closes_automatically(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether a replica will close the call, even if it is escalated now, so that a repeat can run it again."""
-    return can_rerun(options, outcome) and (outcome is Ending.ABSENT or options.has_undo)
+    return can_rerun(options, outcome) and (outcome is AttemptOutcome.NO_EFFECT or options.has_undo)
 
 
-def can_rerun(options: FinishOptions, outcome: Ending | None) -> bool:
+def can_rerun(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether the work is still wanted, so that a repeat runs again once the call is closed without an effect."""
-    return outcome is Ending.ABSENT or (outcome is Ending.DROPPED and options.is_idempotent)
+    return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.DROPPED and options.is_idempotent)
 
 
 # ---- ledger state transitions; each returns its input unchanged if it does not apply ---------------------------------
 
 
-def start_attempt(attempts: Tries, lease_until_ms: int, settle_ms: int) -> Tries:
-    if attempts.ending is not None:
+def start_attempt(attempts: Attempts, lease_until_ms: int, settle_ms: int) -> Attempts:
+    if attempts.outcome is not None:
         return attempts
-    return Tries(attempts.begun + 1, lease_until_ms, settled_at_ms(attempts, settle_ms))
+    return Attempts(attempts.started_count + 1, lease_until_ms, settled_at_ms(attempts, settle_ms))
 
 
-def renew_lease(attempts: Tries, lease_until_ms: int) -> Tries:
-    if attempts.ending is not None:
+def renew_lease(attempts: Attempts, lease_until_ms: int) -> Attempts:
+    if attempts.outcome is not None:
         return attempts
-    return replace(attempts, runs_until_ms=max(attempts.runs_until_ms, lease_until_ms))
+    return replace(attempts, lease_until_ms=max(attempts.lease_until_ms, lease_until_ms))
 
 
-def extend_landing_time(attempts: Tries, lands_until_ms: int) -> Tries:
-    if attempts.ending is not None:
+def extend_landing_time(attempts: Attempts, lands_until_ms: int) -> Attempts:
+    if attempts.outcome is not None:
         return attempts
     return replace(attempts, lands_until_ms=max(attempts.lands_until_ms, lands_until_ms))
 
 
-def end_attempt(attempts: Tries, attempt_number: int, lands_until_ms: int, retry_after_ms: int = 0) -> Tries:
+def end_attempt(attempts: Attempts, attempt_number: int, lands_until_ms: int, retry_after_ms: int = 0) -> Attempts:
     """Record that an attempt ended without a result. If it is the latest one, release the lease."""
-    if attempts.ending is not None:
+    if attempts.outcome is not None:
         return attempts
     updated = replace(
         attempts,
         lands_until_ms=max(attempts.lands_until_ms, lands_until_ms),
         retry_after_ms=max(attempts.retry_after_ms, retry_after_ms),
     )
-    if attempt_number == attempts.begun:
-        return replace(updated, runs_until_ms=0)
+    if attempt_number == attempts.started_count:
+        return replace(updated, lease_until_ms=0)
     return updated
 
 
-def mark_refused(attempts: Tries, attempt_number: int) -> Tries:
+def mark_refused(attempts: Attempts, attempt_number: int) -> Attempts:
     """Record that neither this attempt nor an earlier one had an effect. Ignored if a newer one has started."""
-    if attempt_number == attempts.begun:
-        return set_outcome(attempts, Ending.ABSENT)
+    if attempt_number == attempts.started_count:
+        return set_outcome(attempts, AttemptOutcome.NO_EFFECT)
     return attempts
 
 
-def mark_dropped(attempts: Tries, attempt_number: int) -> Tries:
+def mark_dropped(attempts: Attempts, attempt_number: int) -> Attempts:
     """Abandon forward recovery, unless a newer attempt has started and may still succeed."""
-    if attempt_number == attempts.begun:
-        return set_outcome(attempts, Ending.DROPPED)
+    if attempt_number == attempts.started_count:
+        return set_outcome(attempts, AttemptOutcome.DROPPED)
     return attempts
 
 
-def set_outcome(attempts: Tries, outcome: Ending, result_seq: int | None = None) -> Tries:
+def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:
     """Set the final outcome, unless there already is one (rule 5)."""
-    overrides = outcome is Ending.TAKEN_BACK and attempts.ending is Ending.DROPPED
-    if attempts.ending is not None and not overrides:
+    overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.DROPPED
+    if attempts.outcome is not None and not overrides:
         return attempts
-    return replace(attempts, ending=outcome, answer_seq=result_seq)
+    return replace(attempts, outcome=outcome, result_seq=result_seq)

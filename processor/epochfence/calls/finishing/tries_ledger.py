@@ -8,11 +8,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, TypedLedger
+from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, TypedLedger
 from epochfence.calls.finishing import rules
 from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.tries import FIRST_LEASE, Ending, Tries, tries
+from epochfence.protocol.conventions.tries import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
 
 MAX_START_DELAY_MS = 1_000
 """A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
@@ -21,27 +21,27 @@ MAX_START_DELAY_MS = 1_000
 class AttemptSnapshot(NamedTuple):
     """The attempt state, with the entry count that serves as its version."""
 
-    attempts: Tries
+    attempts: Attempts
     entry_count: int
 
 
-def initial_attempts(opened_ms: int, timeout_ms: int) -> Tries:
+def initial_attempts(opened_ms: int, timeout_ms: int) -> Attempts:
     """Return the state implied by an empty ledger: the first attempt holds the lease."""
-    return Tries(runs_until_ms=opened_ms + MAX_START_DELAY_MS + timeout_ms)
+    return Attempts(lease_until_ms=opened_ms + MAX_START_DELAY_MS + timeout_ms)
 
 
-async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> Ending | None:
+async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> AttemptOutcome | None:
     """Read the final outcome of a call's attempts, or None if it is still undecided."""
-    stored = await call_log.ledger(tries(call_ref)).fetch_newest_entry()
+    stored = await call_log.ledger(attempts_ledger(call_ref)).fetch_newest_entry()
     if stored is None:
         return None
-    return stored.ending
+    return stored.outcome
 
 
 class AttemptLedger:
     """The attempt ledger of one call. `initial` is its state while empty. Methods can raise ClusterError."""
 
-    def __init__(self, call_log: CallLog, call_ref: CallRef, initial: Tries, *, finishes: bool = True) -> None:
+    def __init__(self, call_log: CallLog, call_ref: CallRef, initial: Attempts, *, finishes: bool = True) -> None:
         self._call_log = call_log
         self._call_ref = call_ref
         self.initial = initial
@@ -49,29 +49,29 @@ class AttemptLedger:
         """Whether the tool has `in_doubt="finish"`. Other tools get one attempt if the log has no ledger support."""
 
     @property
-    def _ledger(self) -> TypedLedger[Tries]:
-        return self._call_log.ledger(tries(self._call_ref))
+    def _ledger(self) -> TypedLedger[Attempts]:
+        return self._call_log.ledger(attempts_ledger(self._call_ref))
 
     async def read(self) -> AttemptSnapshot:
         newest = await self._ledger.read_newest_record(await self._ledger.fetch_head())
         if newest is None:
             return AttemptSnapshot(self.initial, 0)
         # A writer that did not know the timeout stores this placeholder for the implicit first lease.
-        if newest.entry.runs_until_ms == FIRST_LEASE:
-            return AttemptSnapshot(replace(newest.entry, runs_until_ms=self.initial.runs_until_ms), newest.number)
+        if newest.entry.lease_until_ms == IMPLICIT_FIRST_LEASE:
+            return AttemptSnapshot(replace(newest.entry, lease_until_ms=self.initial.lease_until_ms), newest.number)
         return AttemptSnapshot(newest.entry, newest.number)
 
-    async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Tries) -> bool:
+    async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Attempts) -> bool:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = updated
         if self.finishes and not snapshot.entry_count and not await set_undo_barrier(self._call_log, self._call_ref):
             # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
-            stored = replace(snapshot.attempts, ending=Ending.TAKEN_BACK)
-        keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._call_log.open_call_keep_ms
+            stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
+        keep_ms = UNDO_KEEP_MS if self.finishes else self._call_log.open_call_keep_ms
         head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
         return head is not None and head.accepted and stored == updated
 
-    async def update(self, transition: Callable[[Tries], Tries]) -> Tries:
+    async def update(self, transition: Callable[[Attempts], Attempts]) -> Attempts:
         """Apply `transition` to the latest state, retrying on conflict, and return the new state."""
         while True:
             snapshot = await self.read()
@@ -81,6 +81,6 @@ class AttemptLedger:
             if not self.finishes and not self._call_log.has_ledgers:
                 return updated
 
-    async def set_outcome(self, outcome: Ending) -> Tries:
+    async def set_outcome(self, outcome: AttemptOutcome) -> Attempts:
         """Propose a final outcome and return the resulting state, in which an earlier outcome may have won."""
         return await self.update(lambda state: rules.set_outcome(state, outcome))

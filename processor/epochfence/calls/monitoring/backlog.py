@@ -9,8 +9,8 @@ from typing import NamedTuple
 from epochfence.call_view import CallView, State, state_after
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.protocol.conventions.closings import Closer
-from epochfence.protocol.conventions.finishing import finished_by
-from epochfence.protocol.conventions.relations import block_of, is_undo
+from epochfence.protocol.conventions.finishing import parse_finished_by
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Status
 
@@ -65,11 +65,11 @@ class Backlog:
         which matches `audit find`.
         """
         state = state_after(decision)
-        if state is None or (not state.is_open and finished_by(decision) is None):
+        if state is None or (not state.is_open and parse_finished_by(decision) is None):
             return None
         tool = decision.tool or ""
         is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
-        is_block = block_of(decision.call_id, tool) is not None
+        is_block = get_block_kind(decision.call_id, tool) is not None
         if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
         open_call = self._open_calls.calls.get(decision.call_id)

@@ -18,7 +18,7 @@ from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
-from epochfence.protocol.conventions.relations import undone_by
+from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.decisions import Decision
 
 log = Log()
@@ -165,4 +165,4 @@ class Monitor:
 
 def _to_display_id(call_id: str) -> str:
     """Map an undo call's id to that of the call it undoes, which is the id that users know."""
-    return undone_by(call_id, {}) or call_id
+    return get_undo_target(call_id, {}) or call_id

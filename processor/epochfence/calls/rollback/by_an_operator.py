@@ -37,7 +37,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER
 from epochfence.protocol.conventions.ledgers import CallRequested
-from epochfence.protocol.conventions.relations import is_undo, undo_id
+from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 
 _PICKUP_TIMEOUT_S = 10.0
 """If no undo starts within this time, assume that no running process has the tool."""
@@ -246,7 +246,7 @@ class OperatorRollback:
         if not isinstance(state, Committed):
             state = await self._call_log.fetch_state(loaded.call.call_id)
         if isinstance(state, Committed):
-            undo = await self._call_log.fetch_state(undo_id(state.call_id))
+            undo = await self._call_log.fetch_state(to_undo_id(state.call_id))
             is_matching_undo = (
                 undo is not None and not isinstance(undo, Cancelled) and await self._call_log.is_undo_of(undo, state)
             )
@@ -349,7 +349,7 @@ class OperatorRollback:
         """Return the length of the undo's lease ledger, which grows whenever a process attempts the undo."""
         if undo is None or isinstance(undo, Cancelled):
             return 0
-        head = await self._call_log.ledger(ledgers.undos(to_call_ref(undo))).fetch_head()
+        head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
         return 0 if head is None else head.count
 
     async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_call_id: str | None) -> bool:
@@ -360,7 +360,7 @@ class OperatorRollback:
         assert row.step.loaded is not None
         if rollback_call_id is not None:
             return undo is not None and row.undo is None
-        return await self._call_log.ledger(ledgers.inner(row.step.loaded.lineage)).is_closed()
+        return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
 
 
 def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:

@@ -61,20 +61,20 @@ from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.ledgers import CallRef, CallTakenBack, as_label
+from epochfence.protocol.conventions.ledgers import CallRef, CallRolledBack, to_label
 from epochfence.protocol.conventions.relations import (
-    CLAIMS,
-    CONVERSATION,
-    ORDER,
-    OUTER,
-    SUCCESS,
-    UNDOES,
-    order_of,
-    success_seq_of,
-    undo_id,
-    undone_by,
+    CLAIMS_LABEL,
+    CONVERSATION_LABEL,
+    ORDER_LABEL,
+    PARENT_LABEL,
+    SUCCESS_LABEL,
+    UNDOES_LABEL,
+    get_undo_target,
+    parse_success_seq,
+    parse_undo_order,
+    to_undo_id,
 )
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 
@@ -143,7 +143,7 @@ class RollbackExecutor:
     async def acquire_hold(self, success: Committed, conversation: str | None, parent: Run | None) -> bool:
         """Record the reuse of a keyed call. Return whether its result may be used, in which case `parent` holds it."""
         holds = await holding.record_reuse(self._call_log, success, conversation, parent)
-        if holds.is_overridden and await self._call_log.fetch_with_undo(success) == (success, None):
+        if holds.is_undo_forced and await self._call_log.fetch_with_undo(success) == (success, None):
             # The process that overrode the holds may have died before it opened the undo call.
             await self.undo(success.call_id, wait=False)
         return not holds.is_withheld
@@ -169,13 +169,13 @@ class RollbackExecutor:
     async def _read_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
         with suppress(LogError):
             labels = (await self._call_log.fetch_tool_call(*undo)).labels
-            call_id = undone_by(undo.call_id, labels) or undo.call_id
-            seq = success_seq_of(labels)
+            call_id = get_undo_target(undo.call_id, labels) or undo.call_id
+            seq = parse_success_seq(labels)
             if seq is None:
                 state = await self._call_log.fetch_state(call_id)
             else:
                 state = await self._call_log.fetch_state_at(call_id, seq)
-            order = order_of(labels)
+            order = parse_undo_order(labels)
             if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
                 return SuccessfulCall(state, await self._call_log.fetch_tool_call(call_id, state.incarnation))
         return None
@@ -262,7 +262,7 @@ class RollbackExecutor:
 
     async def _is_undone_separately(self, step: UndoStep) -> bool:
         """Whether the step has an undo whose outcome is not covered by the parent's completed undo."""
-        undo = await self._call_log.fetch_state(undo_id(step.listed.call_id))
+        undo = await self._call_log.fetch_state(to_undo_id(step.listed.call_id))
         return undo is not None and (step.parent_lineage is None or isinstance(undo, Compensating))
 
     async def roll_back_nested_calls(
@@ -272,7 +272,7 @@ class RollbackExecutor:
 
         `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
         """
-        lineage = as_label(parent.lineage)
+        lineage = to_label(parent.lineage)
         loader = PlanLoader(
             self._call_log,
             RollbackScope(ScopeKind.NESTED_CALLS, lineage),
@@ -316,8 +316,14 @@ class RollbackExecutor:
         """Wait for running parents that share a resource, unless they requested this rollback or are part of it."""
         to_undo = [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
         exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
-        nested = [loaded for loaded in to_undo if CLAIMS in loaded.call.labels and OUTER in loaded.call.labels]
-        if any(loaded.call.labels[OUTER] not in exempt_ids for loaded in to_undo if OUTER in loaded.call.labels):
+        nested = [
+            loaded for loaded in to_undo if CLAIMS_LABEL in loaded.call.labels and PARENT_LABEL in loaded.call.labels
+        ]
+        if any(
+            loaded.call.labels[PARENT_LABEL] not in exempt_ids
+            for loaded in to_undo
+            if PARENT_LABEL in loaded.call.labels
+        ):
             await run_in_batches(
                 nested, lambda loaded: self._resources.wait_for_parents(to_call_ref(loaded.state), exempt_ids)
             )
@@ -352,7 +358,7 @@ class RollbackExecutor:
         tool = step.loaded.call.tool
         if step.blocker is not None:
             return UndoResult(call_id, tool, step.blocker)
-        for tracked_id in (call_id, undo_id(call_id)):
+        for tracked_id in (call_id, to_undo_id(call_id)):
             self._open_calls.follow(tracked_id)
         try:
             loaded = await self._refresh_call(step.loaded, execution.loader)
@@ -372,8 +378,8 @@ class RollbackExecutor:
                 call_id, tool, await self._request_undo(step._replace(loaded=LoadedCall(state, loaded.call)), execution)
             )
         finally:
-            self._targets_by_undo_id.pop(undo_id(call_id), None)
-            for tracked_id in (call_id, undo_id(call_id)):
+            self._targets_by_undo_id.pop(to_undo_id(call_id), None)
+            for tracked_id in (call_id, to_undo_id(call_id)):
                 self._open_calls.unfollow(tracked_id)
 
     async def _refresh_call(self, loaded: LoadedCall, loader: PlanLoader) -> LoadedCall | MissingCall:
@@ -394,7 +400,7 @@ class RollbackExecutor:
         limit_s = execution.wait_limits_s.get(loaded.call.call_id, math.inf)
         if limit_s < math.inf:
             step = step._replace(group="")  # the next undo may begin before this one ends
-        with CallHistory(self._call_log.connection, undo_id(loaded.call.call_id), with_reason=False) as history:
+        with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
             undo_state: CallState = loaded.state
             if isinstance(loaded.state, Committed):
                 try:
@@ -424,21 +430,21 @@ class RollbackExecutor:
         if asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0):
             await self._notify_conversations(call, execution)
         labels = get_user_labels(call.labels)
-        if CONVERSATION in call.labels:
-            labels[CONVERSATION] = call.labels[CONVERSATION]
-        labels[UNDOES] = call.call_id
-        labels[ORDER] = as_label(str(step.order))
+        if CONVERSATION_LABEL in call.labels:
+            labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
+        labels[UNDOES_LABEL] = call.call_id
+        labels[ORDER_LABEL] = to_label(str(step.order))
         if success.seq:
-            labels[SUCCESS] = str(success.seq)
+            labels[SUCCESS_LABEL] = str(success.seq)
         is_known_empty = (
             execution.loader.inputs.nested_calls.get(step.loaded.lineage) == [] and self._call_log.has_ledgers
         )
         is_closed = execution.loader.scope.kind is not ScopeKind.ONE_CALL
-        self._targets_by_undo_id[undo_id(call.call_id)] = SuccessfulCall(
+        self._targets_by_undo_id[to_undo_id(call.call_id)] = SuccessfulCall(
             success, call, not (is_closed and is_known_empty)
         )
         key = call.idempotency_key or str(to_call_ref(success))
-        undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
+        undo = replace(call, call_id=to_undo_id(call.call_id), idempotency_key=key, labels=labels)
         state = await self.open_without_runner(undo, history)
         if not isinstance(state, Permit | Cancelled) and not await self._call_log.is_undo_of(state, success):
             raise _ReusedIdError(undo.call_id)
@@ -516,11 +522,11 @@ class RollbackExecutor:
         """
         agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
         conversations = set()
-        if CONVERSATION in call.labels:
-            conversations.add(call.labels[CONVERSATION])
+        if CONVERSATION_LABEL in call.labels:
+            conversations.add(call.labels[CONVERSATION_LABEL])
         if (holds := execution.loader.inputs.holds.get(call.call_id)) is not None:
             conversations |= holds.conversations
-        entry = CallTakenBack(call.call_id, call.tool, agent)
+        entry = CallRolledBack(call.call_id, call.tool, agent)
         for conversation in sorted(conversations):
             await self._call_log.ledger(ledgers.conversation(conversation)).append(entry)
 
@@ -533,12 +539,12 @@ class RollbackExecutor:
         """
         if isinstance(undo, Kept) or not execution.retry_refused or not self._has_tool(loaded.call.tool):
             return False
-        lease = await self._call_log.ledger(ledgers.undos(to_call_ref(undo))).fetch_newest_entry()
+        lease = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
         if lease is None:
             return not has_no_undo(loaded.call)  # no process had the tool
-        if lease.refused is None or loaded.lineage in execution.blocked_parents:
+        if lease.refusal_reason is None or loaded.lineage in execution.blocked_parents:
             return False
-        if CLAIMS not in loaded.call.labels:
+        if CLAIMS_LABEL not in loaded.call.labels:
             return True
         to_undo = []
         if execution.parent is not None and loaded.call.call_id in execution.wait_limits_s:
@@ -565,7 +571,7 @@ class RollbackExecutor:
             async for state in states:
                 if is_settled(state):
                     return True
-        if await self._call_log.ledger(ledgers.undos(to_call_ref(undo_state))).fetch_newest_entry() is not None:
+        if await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry() is not None:
             return True
         execution.unavailable_tools.add(loaded.call.tool)
         return False
@@ -599,5 +605,5 @@ def _build_parent_error(lineage: str, step_results: Sequence[tuple[UndoStep, Und
         result for step, result in failures if step.loaded is None or step.loaded.lineage not in parent_lineages
     ]
     if all(result.blocker == Blocker(NotUndoneReason.NO_UNDO) for result in root_causes):
-        error.remark = Why.INNER_NO_UNDO
+        error.remark = ReasonCode.NESTED_NO_UNDO
     return error

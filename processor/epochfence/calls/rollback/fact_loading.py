@@ -28,9 +28,9 @@ from epochfence.calls.rollback.retention import PlanRetention, run_in_batches
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, KEEP_WHILE_UNDONE_MS
-from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
-from epochfence.protocol.conventions.relations import KEY, KEY_RUN, LINEAGE, OUTER
+from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS, UNDO_KEEP_MS
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, PARENT_LABEL
 from epochfence.protocol.events import ToolCall
 
 
@@ -75,9 +75,9 @@ class PlanLoader:
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
             run: LoadedCall | MissingCall = loaded
-            while isinstance(run, LoadedCall) and run.is_suspended and KEY in run.call.labels:
+            while isinstance(run, LoadedCall) and run.is_suspended and KEY_LABEL in run.call.labels:
                 run = await self._read_next_run(run)
-            if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE in run.call.labels:
+            if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE_LABEL in run.call.labels:
                 self.inputs.resumed_by[run.lineage] = run
         elif self.scope.group:
             # An earlier run of this plan may have undone this call and released its holds, so reread that list.
@@ -86,7 +86,7 @@ class PlanLoader:
 
     async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:
         """Read the next run with the same key, which may belong to another conversation."""
-        first_id, run_number = suspended.call.labels[KEY], int(suspended.call.labels[KEY_RUN]) + 1
+        first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
         while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
             run_number += 1
         return await self.read_call(RollbackCandidate(build_run_id(first_id, run_number)))
@@ -124,7 +124,7 @@ class PlanLoader:
             # An undo is younger than its call, so it cannot have expired while the call is still retained.
             current_state, _ = await self._call_log.fetch_with_undo(success.state)
             return current_state is None
-        are_holds_kept = self._call_log.is_within_retention(at_ms + KEEP_WHILE_OPEN_MS)
+        are_holds_kept = self._call_log.is_within_retention(at_ms + OPEN_CALL_KEEP_MS)
         if not success.is_keyed or are_holds_kept:
             return False
         head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
@@ -134,12 +134,12 @@ class PlanLoader:
         return head.incarnation is None
 
     async def _read_is_closed(self, lineage: str) -> None:
-        self.inputs.is_closed[lineage] = await self._call_log.ledger(ledgers.inner(lineage)).is_closed()
+        self.inputs.is_closed[lineage] = await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
 
     async def _close_nested_ledger(self, lineage: str) -> None:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
-        ledger = self._call_log.ledger(ledgers.inner(lineage))
-        head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=KEEP_WHILE_UNDONE_MS))
+        ledger = self._call_log.ledger(ledgers.nested_calls(lineage))
+        head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
         listed_by_id: dict[str, RollbackCandidate] = {}
         if head is None and lineage == self.scope.group:
             listed_by_id = {
@@ -148,12 +148,12 @@ class PlanLoader:
             }
         for record in await ledger.read_records(head):
             nested = record.entry
-            is_owned = partial(_has_parent, nested.outer)
+            is_owned = partial(_has_parent, nested.parent_id)
             listed_by_id.setdefault(
                 nested.call_id, RollbackCandidate(nested.call_id, nested.tool, record.at_ms, is_owned, record.number)
             )
-            if nested.note is not None:
-                self._add_pointer(nested.call_id, nested.note)
+            if nested.result_seq is not None:
+                self._add_pointer(nested.call_id, nested.result_seq)
         self.inputs.nested_calls[lineage] = list(listed_by_id.values())
         self.inputs.is_closed[lineage] = True
 
@@ -168,18 +168,18 @@ class PlanLoader:
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.release, holder=holder, group=self.scope.group) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, group=self.scope.group) for holder in holders]
         await self._update_holds(call_id, *updates)
 
     async def _read_last_released(self) -> None:
         """Load the calls whose last hold this plan has released, including in earlier runs."""
-        ledger = self._call_log.ledger(holds.last_released(self.scope.group))
+        ledger = self._call_log.ledger(holds.last_released_ledger(self.scope.group))
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
             listed.append(RollbackCandidate(released.call_id, released.tool))
-            if released.note is not None:
-                self._add_pointer(released.call_id, released.note)
+            if released.result_seq is not None:
+                self._add_pointer(released.call_id, released.result_seq)
         self.inputs.last_released = listed
 
     async def _update_holds(self, call_id: str, *updates: HoldsUpdate) -> None:
@@ -191,12 +191,12 @@ class PlanLoader:
 
 
 def _is_suspended(state: CallState) -> bool:
-    return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.ASKED
+    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.INPUT_REQUIRED
 
 
 def _failed_before_start(state: CallState | None) -> bool:
-    return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
+    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
 
 
 def _has_parent(parent_id: str, call: ToolCall) -> bool:
-    return call.labels.get(OUTER) == parent_id
+    return call.labels.get(PARENT_LABEL) == parent_id

@@ -17,18 +17,18 @@ from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.holds import (
     OPENER,
+    ForcedUndo,
     Holder,
-    Holds,
+    HoldRelease,
     HoldsEntry,
+    HoldState,
     LastReleased,
-    Override,
-    Release,
-    Repetition,
+    RepeatRequest,
 )
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCallEntry, as_label
-from epochfence.protocol.conventions.relations import OUTER
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, to_label
+from epochfence.protocol.conventions.relations import PARENT_LABEL
 
-HoldsUpdate = Callable[[Holds], Release | Override | None]
+HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
 """Returns the entry to append, or None if no change is needed."""
 
 
@@ -43,12 +43,14 @@ class TakenBackInPartError(BusyError):
         EpochfenceError.__init__(self, f"{problem}. {hint}")
 
 
-def override_holds(current: Holds) -> Override | None:
+def override_holds(current: HoldState) -> ForcedUndo | None:
     """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
-    return None if current.has_ended else Override()
+    return None if current.should_undo else ForcedUndo()
 
 
-async def record_reuse(call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None) -> Holds:
+async def record_reuse(
+    call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None
+) -> HoldState:
     """Record a request to reuse a keyed call's result.
 
     Only `is_withheld` and `is_overridden` are meaningful in the returned holds.
@@ -57,10 +59,10 @@ async def record_reuse(call_log: CallLog, success: Committed, conversation: str 
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
-        head = await ledger.append(Repetition(conversation and as_label(conversation), holder))
+        head = await ledger.append(RepeatRequest(conversation and to_label(conversation), holder))
     # The `withheld` ledger is a flag, set by closing it. It saves reading all holds in the common case.
-    if not await call_log.ledger(holds.withheld(to_call_ref(success))).is_closed():
-        return Holds()
+    if not await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed():
+        return HoldState()
     entries = await ledger.read_records(head or await ledger.fetch_head())
     return holds.fold((record.entry for record in entries), None)
 
@@ -70,10 +72,10 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: R
 
     This must be written before the hold, so that the parent's undo finds every hold that it has to release.
     """
-    lineage = as_label(str(parent.lineage))
+    lineage = to_label(str(parent.lineage))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
-    entry = InnerCallEntry(success.call_id, call.tool, parent.lineage.call_id)
-    head = await call_log.ledger(ledgers.inner(lineage)).append(entry, keep_ms=parent.tool.quiet_ms)
+    entry = NestedCallEntry(success.call_id, call.tool, parent.lineage.call_id)
+    head = await call_log.ledger(ledgers.nested_calls(lineage)).append(entry, keep_ms=parent.tool.quiet_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)
@@ -87,14 +89,14 @@ class HoldsLedger:
         self._call_log = call_log
         self._loaded = loaded
         self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
-        self._withheld_flag = call_log.ledger(holds.withheld(to_call_ref(loaded.state)))
-        self._parent_id = loaded.call.labels.get(OUTER)
+        self._withheld_flag = call_log.ledger(holds.withheld_flag(to_call_ref(loaded.state)))
+        self._parent_id = loaded.call.labels.get(PARENT_LABEL)
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
         self._entry_count: int | None = None
         """None if the ledger must be read: initially, and after an unacknowledged append."""
 
-    async def update(self, *updates: HoldsUpdate) -> Holds:
+    async def update(self, *updates: HoldsUpdate) -> HoldState:
         """Apply the updates, retrying on conflict, and return the resulting holds."""
         if self._entry_count is None:
             await self._read()
@@ -103,7 +105,7 @@ class HoldsLedger:
                 await self._append(entry)
         return self._fold_holds()
 
-    def _fold_holds(self) -> Holds:
+    def _fold_holds(self) -> HoldState:
         return holds.fold(self._entries, self._parent_id)
 
     async def _read(self) -> None:
@@ -111,7 +113,7 @@ class HoldsLedger:
         self._entries = [record.entry for record in await self._ledger.read_records(head)]
         self._entry_count = 0 if head is None else head.count
 
-    async def _append(self, entry: Release | Override) -> None:
+    async def _append(self, entry: HoldRelease | ForcedUndo) -> None:
         """Append the entry, or reread the ledger if another writer got there first."""
         if self._is_preview:
             self._entries.append(entry)
@@ -119,10 +121,10 @@ class HoldsLedger:
         count = self._entry_count
         assert count is not None, "the ledger has been read"
         self._entry_count = None
-        if isinstance(entry, Release) and entry.is_last and entry.holder != OPENER:
+        if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
             await self._record_last_release(entry.group)
-        if isinstance(entry, Override) or entry.is_last:
-            await self._withheld_flag.close(keep_ms=KEEP_WHILE_UNDONE_MS)
+        if isinstance(entry, ForcedUndo) or entry.is_last:
+            await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
         head = await self._ledger.append(entry, expect=count)
         # No head means that the log does not support ledgers, so there can be no other holders.
         if head is None or head.accepted:
@@ -139,4 +141,4 @@ class HoldsLedger:
         state, call = self._loaded
         pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None
         entry = LastReleased(call.call_id, call.tool, pointer)
-        await self._call_log.ledger(holds.last_released(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)
+        await self._call_log.ledger(holds.last_released_ledger(group)).append(entry, keep_ms=UNDO_KEEP_MS)

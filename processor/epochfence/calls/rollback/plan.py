@@ -35,9 +35,9 @@ from epochfence.calls.call_log import TRANSACTION, OpenedState, parse_call_kind,
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
 from epochfence.clients.outcomes import Committed, Failed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.holds import OPENER, Holder, Holds
-from epochfence.protocol.conventions.ledgers import as_label
-from epochfence.protocol.conventions.relations import KEY, LINEAGE, OUTER, Order
+from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
+from epochfence.protocol.conventions.ledgers import to_label
+from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, PARENT_LABEL, Order
 from epochfence.protocol.events import ToolCall
 
 _NO_LINEAGE = ""
@@ -66,7 +66,7 @@ class LoadedCall(NamedTuple):
 
     @property
     def lineage(self) -> str:
-        return self.call.labels.get(LINEAGE) or as_label(str(to_call_ref(self.state)))
+        return self.call.labels.get(LINEAGE_LABEL) or to_label(str(to_call_ref(self.state)))
 
     @property
     def is_suspended(self) -> bool:
@@ -80,7 +80,7 @@ class LoadedCall(NamedTuple):
         Keyed transactions are excluded: repeating one reruns its block, and each nested call is deduplicated
         separately.
         """
-        return KEY in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
+        return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
 
 class MissingCall(Enum):
@@ -101,7 +101,7 @@ class PlanInputs:
     """By lineage: the calls in a closed ledger, oldest first."""
     is_closed: dict[str, bool] = field(default_factory=dict)
     """By lineage: whether the undo of the call has begun."""
-    holds: dict[str, Holds] = field(default_factory=dict)
+    holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
     last_released: Sequence[RollbackCandidate] | None = ()
     """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
@@ -297,7 +297,7 @@ class _PlanBuilder:
         elif (holds := self._holds_after_release(loaded, OPENER)) is not None:
             if holds.was_shared:
                 candidate = candidate._replace(group="")  # another request may undo it, at any time
-            if holds.has_ended or self._is_closed(loaded.lineage):
+            if holds.should_undo or self._is_closed(loaded.lineage):
                 self._schedule_undo(candidate, loaded)
             else:
                 self._set_step(candidate, loaded, _find_hold_blocker(holds))
@@ -305,7 +305,7 @@ class _PlanBuilder:
     def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Request that all holds on a keyed call be ended, and schedule its undo once they are."""
         holds = self._inputs.holds.get(loaded.call.call_id)
-        if holds is None or not holds.has_ended:
+        if holds is None or not holds.should_undo:
             self._pending.override_call_id = loaded.call.call_id
         else:
             self._schedule_undo(candidate, loaded)
@@ -345,14 +345,14 @@ class _PlanBuilder:
 
     def _holds_after_release(
         self, loaded: LoadedCall, opener: Holder | None, lineage: str = _NO_LINEAGE
-    ) -> Holds | None:
+    ) -> HoldState | None:
         """Request the release of the opener's or lineage's hold, and of stale holds. Return None while pending."""
         call_id = loaded.call.call_id
         holds = self._inputs.holds.get(call_id)
         if holds is None:
             self._pending.releases.setdefault(call_id, [])
             return None
-        if holds.has_ended:
+        if holds.should_undo:
             return holds
         holders = sorted(holds.holders, key=str)
         released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
@@ -422,7 +422,7 @@ class _PlanBuilder:
         path = [loaded]
         blocker = None
         while blocker is None:
-            parent_id = path[-1].call.labels.get(OUTER)
+            parent_id = path[-1].call.labels.get(PARENT_LABEL)
             # Parent labels can form a cycle.
             if parent_id is None or any(link.call.call_id == parent_id for link in path):
                 return _AncestorCheck.UNBLOCKED
@@ -480,8 +480,8 @@ class _PlanBuilder:
         )
 
 
-def _find_hold_blocker(holds: Holds | None) -> Blocker | None:
-    if holds is None or holds.has_ended:
+def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:
+    if holds is None or holds.should_undo:
         return None
     if OPENER in holds.holders:
         return Blocker(NotUndoneReason.HELD_BY_OPENER)

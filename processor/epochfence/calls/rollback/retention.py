@@ -36,17 +36,17 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Esca
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import (
-    KEEP_WHILE_OPEN_MS,
-    KEEP_WHILE_UNDONE_MS,
     NOTHING_TO_UNDO,
+    OPEN_CALL_KEEP_MS,
+    UNDO_KEEP_MS,
     CallRef,
-    InnerCallEntry,
-    Reach,
+    NestedCallEntry,
+    RollbackIndexEntry,
 )
-from epochfence.protocol.conventions.relations import CLAIMS, success_seq_of, undo_id
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, parse_success_seq, to_undo_id
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
-_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + KEEP_WHILE_OPEN_MS + 24 * 3600 * 1000
+_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + OPEN_CALL_KEEP_MS + 24 * 3600 * 1000
 """The longest transaction (30 days), plus the lifetime of its pointers, plus a day for clock skew."""
 _BATCH_SIZE = 64
 
@@ -76,9 +76,9 @@ def to_outcome_pointer(state: CallState) -> int | None:
 async def record_nested_outcome(call_log: CallLog, parent: Run, tool: str, state: CallState) -> None:
     """Save a nested call's pointer, best effort. Without it, undoing the call after it expires needs an operator."""
     if call_log.expires_by_time:
-        entry = InnerCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
+        entry = NestedCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
         with suppress(ClusterError):
-            await call_log.ledger(ledgers.inner(str(parent.lineage))).append(entry)
+            await call_log.ledger(ledgers.nested_calls(str(parent.lineage))).append(entry)
 
 
 async def mark_undo_opened(call_log: CallLog, success: CallRef) -> None:
@@ -92,9 +92,9 @@ class PlanRetention:
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
-        self._pointer_ledger: TypedLedger[Reach] | None = None
+        self._pointer_ledger: TypedLedger[RollbackIndexEntry] | None = None
         if scope.group:
-            self._pointer_ledger = call_log.ledger(ledgers.reach(scope.group))
+            self._pointer_ledger = call_log.ledger(ledgers.rollback_index(scope.group))
         self.pointers: dict[str, int] = {}
         """By call_id. Ledger entries store a pointer as `result_seq`."""
         self._stored: dict[str, int] = {}
@@ -125,11 +125,11 @@ class PlanRetention:
         """Store NOTHING_TO_UNDO for a call that the plan aborted, for both this plan and the parent's undo."""
         if not self._call_log.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
             return
-        entry = Reach({call_id: NOTHING_TO_UNDO})
+        entry = RollbackIndexEntry({call_id: NOTHING_TO_UNDO})
         for group in sorted({self._scope.group, parent_lineage or ""} - {""}):
-            await self._call_log.ledger(ledgers.reach(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)
-        self.pointers.update(entry.notes)
-        self._stored.update(entry.notes)
+            await self._call_log.ledger(ledgers.rollback_index(group)).append(entry, keep_ms=UNDO_KEEP_MS)
+        self.pointers.update(entry.result_seqs)
+        self._stored.update(entry.result_seqs)
 
     async def fetch_state(self, call_id: str) -> CallState | MissingCall | None:
         """Fetch a call's state, falling back on its pointer if it has expired. Return None if it is unknown."""
@@ -169,27 +169,27 @@ class PlanRetention:
         pointers: dict[str, int] = {}
         for rollback in self._scope.earlier_rollbacks:
             if not is_settled(await self._call_log.fetch_state(rollback)):
-                pointers |= await _read_pointers(self._call_log.ledger(ledgers.reach(rollback)))
+                pointers |= await _read_pointers(self._call_log.ledger(ledgers.rollback_index(rollback)))
         return pointers
 
     async def _read_pointer_from_undo(self, call_id: str) -> int | None:
         """Read the pointer from the labels of the call's open undo call, if there is one."""
-        undo = await self._call_log.fetch_state(undo_id(call_id))
+        undo = await self._call_log.fetch_state(to_undo_id(call_id))
         if not isinstance(undo, Compensating | Escalated) or is_settled(undo):
             return None
         try:
-            return success_seq_of((await self._call_log.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
+            return parse_success_seq((await self._call_log.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
         # Topic retention has deleted the event.
         except LogError:
             return None
 
     async def _check_expired_undo(self, state: CallState) -> CallState | MissingCall:
         """Return NO_EFFECT if the call was undone by an undo call that has since expired, otherwise `state`."""
-        if not isinstance(state, Committed) or await self._call_log.fetch_state(undo_id(state.call_id)) is not None:
+        if not isinstance(state, Committed) or await self._call_log.fetch_state(to_undo_id(state.call_id)) is not None:
             return state
         if not await self._call_log.ledger(ledgers.undo_opened(to_call_ref(state))).is_closed():
             return state
-        if await self._call_log.fetch_state(undo_id(state.call_id)) is not None:
+        if await self._call_log.fetch_state(to_undo_id(state.call_id)) is not None:
             # The undo call was opened between the two queries.
             return state
         self._already_undone.append(to_call_ref(state))
@@ -198,9 +198,7 @@ class PlanRetention:
     async def renew_periodically(self, inputs: PlanInputs) -> None:
         """Renew until cancelled, often enough to save a pointer to each newly completed call before it expires."""
         while self._call_log.expires_by_time:
-            await asyncio.sleep(
-                max(1_000, min(self._call_log.guaranteed_retention_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000
-            )
+            await asyncio.sleep(max(1_000, min(self._call_log.guaranteed_retention_ms, UNDO_KEEP_MS) / 2) / 1000)
             await retry(lambda: self.renew(inputs))
 
     async def renew(self, inputs: PlanInputs) -> None:
@@ -214,7 +212,7 @@ class PlanRetention:
             [lineage for lineage, nested in inputs.nested_calls.items() if nested], self._retain_nested_ledger
         )
         if any(call_holds.last_release is not None for call_holds in inputs.holds.values()):
-            await self._call_log.ledger(holds.last_released(self._scope.group)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+            await self._call_log.ledger(holds.last_released_ledger(self._scope.group)).fetch_head(keep_ms=UNDO_KEEP_MS)
         await run_in_batches(self._already_undone, lambda success: mark_undo_opened(self._call_log, success))
         for call_id, loaded in inputs.calls.items():
             if loaded is MissingCall.NO_EFFECT:
@@ -229,22 +227,22 @@ class PlanRetention:
             loaded.state if isinstance(loaded.state, Committed) else await self._call_log.fetch_state(call_ref.call_id)
         )
         may_have_undo_call = isinstance(state, Committed) and call_ref.call_id not in self._ids_without_undo
-        if may_have_undo_call and await self._call_log.fetch_state(undo_id(call_ref.call_id)) is not None:
+        if may_have_undo_call and await self._call_log.fetch_state(to_undo_id(call_ref.call_id)) is not None:
             # Version 0.3.0 does not set this marker when it opens an undo.
             await mark_undo_opened(self._call_log, call_ref)
         has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
         if state is not None and has_ended and (pointer := to_outcome_pointer(state)) is not None:
             self.pointers[call_ref.call_id] = pointer
         if loaded.is_keyed:
-            await self._call_log.ledger(holds.ledger(call_ref)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
-        if CLAIMS in loaded.call.labels:
-            start_ledger = self._call_log.ledger(ledgers.start(call_ref))
-            start = await start_ledger.read_newest_record(await start_ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS))
+            await self._call_log.ledger(holds.ledger(call_ref)).fetch_head(keep_ms=UNDO_KEEP_MS)
+        if CLAIMS_LABEL in loaded.call.labels:
+            start_ledger = self._call_log.ledger(ledgers.tool_start(call_ref))
+            start = await start_ledger.read_newest_record(await start_ledger.fetch_head(keep_ms=UNDO_KEEP_MS))
             for name in () if start is None else start.entry.claims:
-                await self._call_log.ledger(ledgers.resource(name)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+                await self._call_log.ledger(ledgers.resource_claims(name)).fetch_head(keep_ms=UNDO_KEEP_MS)
 
     async def _retain_nested_ledger(self, lineage: str) -> None:
-        await self._call_log.ledger(ledgers.inner(lineage)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+        await self._call_log.ledger(ledgers.nested_calls(lineage)).fetch_head(keep_ms=UNDO_KEEP_MS)
 
     async def _store_pointers(self) -> None:
         """Extend the pointer ledger's lifetime and append any unsaved pointers."""
@@ -252,18 +250,18 @@ class PlanRetention:
         unsaved = {call_id: pointer for call_id, pointer in self.pointers.items() if stored.get(call_id) != pointer}
         if self._pointer_ledger is None or not (unsaved or self._stored):
             return
-        head = await self._pointer_ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+        head = await self._pointer_ledger.fetch_head(keep_ms=UNDO_KEEP_MS)
         if head is None:
             return
         for chunk in _split_by_size(unsaved, head.max_body_bytes // 2):
-            await self._pointer_ledger.append(Reach(chunk), keep_ms=KEEP_WHILE_UNDONE_MS)
+            await self._pointer_ledger.append(RollbackIndexEntry(chunk), keep_ms=UNDO_KEEP_MS)
             self._stored.update(chunk)
 
 
-async def _read_pointers(ledger: TypedLedger[Reach]) -> dict[str, int]:
+async def _read_pointers(ledger: TypedLedger[RollbackIndexEntry]) -> dict[str, int]:
     pointers: dict[str, int] = {}
     for record in await ledger.read_records(await ledger.fetch_head()):
-        pointers.update(record.entry.notes)
+        pointers.update(record.entry.result_seqs)
     return pointers
 
 

@@ -32,15 +32,15 @@ from epochfence.errors import LogError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
-    KEEP_WHILE_UNDONE_MS,
+    UNDO_KEEP_MS,
     CallRequested,
-    CallTakenBack,
-    CallWaits,
+    CallRolledBack,
+    CallWaiting,
     ConversationEntry,
-    RollbackBegun,
-    as_label,
+    RollbackStarted,
+    to_label,
 )
-from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -122,14 +122,14 @@ def find_first_requests(
 
 
 def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> RollbackCandidate:
-    label = as_label(conversation)
+    label = to_label(conversation)
     entry = requested.entry
 
     def is_owned(call: ToolCall) -> bool:
         if call.tool != entry.tool:
             return False
-        if CONVERSATION in call.labels:
-            return call.labels[CONVERSATION] == label
+        if CONVERSATION_LABEL in call.labels:
+            return call.labels[CONVERSATION_LABEL] == label
         return call.call_id.startswith("step")  # a call of version 0.2.0 has no labels
 
     return RollbackCandidate(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
@@ -146,7 +146,7 @@ def _find_rollbacks_with_valid_pointers(entries: Iterable[LedgerRecord[Conversat
     ids_since_rollback: list[str] = []
     for record in entries:
         match record.entry:
-            case RollbackBegun(call_id):
+            case RollbackStarted(call_id):
                 rollbacks.append(call_id)
                 ids_before_rollback.update(ids_since_rollback)
                 ids_since_rollback.clear()
@@ -226,7 +226,7 @@ class Rollbacks:
 
     def _is_call_entry(self, entry: ConversationEntry) -> bool:
         """Whether the entry records a requested or queued call of this agent."""
-        return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
+        return isinstance(entry, CallRequested | CallWaiting) and entry.agent == self._agent
 
     async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
         """Resolve a range to the calls that it covers. Return None if the conversation has expired."""
@@ -235,14 +235,14 @@ class Rollbacks:
         if head.incarnation != selection.incarnation:
             return None
         entries = await ledger.read_records(head)
-        rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallTakenBack)}
+        rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallRolledBack)}
         kept_ids = {selection.after} - {None}
         listed = []
         entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
         for opening in openings.current:
             requested = opening.entry
-            if requested.outer in kept_ids or requested.first_run in kept_ids:
+            if requested.parent_id in kept_ids or requested.first_run in kept_ids:
                 kept_ids.add(requested.call_id)
             elif selection.covers(opening.number) and requested.call_id not in selection.asking:
                 call = to_listed_call(opening, selection.conversation)
@@ -287,7 +287,7 @@ class Rollbacks:
             entry = record.entry
             if self._is_call_entry(entry):
                 return None
-            if not isinstance(entry, RollbackBegun) or entry.agent != self._agent:
+            if not isinstance(entry, RollbackStarted) or entry.agent != self._agent:
                 if supersedes and find_new_owner(entry, self._agent):
                     # An exclusive run has started since, and only a new rollback entry can supersede it.
                     return None
@@ -306,8 +306,8 @@ class Rollbacks:
         """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
-        keep_ms = KEEP_WHILE_UNDONE_MS if self._call_log.expires_by_time else 0
-        head = await ledger.append(RollbackBegun(call_id, self._agent, supersedes), keep_ms=keep_ms)
+        keep_ms = UNDO_KEEP_MS if self._call_log.expires_by_time else 0
+        head = await ledger.append(RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
         if head is not None:
             selection = replace(selection, until_entry=head.count)
         call = ToolCall(
@@ -323,7 +323,7 @@ class Rollbacks:
             runner="",
             source="",
             occurred_at_ms=0,
-            labels={CONVERSATION: as_label(selection.conversation)},
+            labels={CONVERSATION_LABEL: to_label(selection.conversation)},
         )
         with CallHistory(self._call_log.connection, call_id) as history:
             await self._executor.cancel(await self._executor.open_without_runner(call, history), history)
@@ -405,7 +405,7 @@ class Rollbacks:
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         while self._call_log.expires_by_time:
             await asyncio.sleep(_RENEWAL_INTERVAL_S)
-            await retry(lambda: ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS))
+            await retry(lambda: ledger.fetch_head(keep_ms=UNDO_KEEP_MS))
 
     async def _fetch_started_ms(self, rollback: StoredRollback) -> int:
         """Fetch the timestamp of the rollback's entry in the conversation's ledger."""

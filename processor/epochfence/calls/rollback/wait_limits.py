@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from epochfence.calls.rollback.plan import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL
 
 WAIT_FOR_OLDER_S = 5.0
 """Long enough for a healthy undo, so that undos normally stay in order even across different resources."""
@@ -45,7 +45,7 @@ def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep])
         path = _path_to_root(step, by_lineage)
         is_descendant = path[-1].parent_lineage == parent.lineage
         has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
-        if not is_descendant or (has_resumed_ancestor and CLAIMS in step.loaded.call.labels):
+        if not is_descendant or (has_resumed_ancestor and CLAIMS_LABEL in step.loaded.call.labels):
             older.append(step.loaded)
     return older
 
@@ -65,7 +65,7 @@ def compute_wait_limits_s(
     for step in steps:
         claims = claims_by_call_id.get(step.listed.call_id)
         # A call that claimed a resource underneath the parent's own claim is younger after all.
-        if claims is None or any(parent.ref in position.under for position in claims.values()):
+        if claims is None or any(parent.ref in position.ancestors for position in claims.values()):
             continue
         is_blocked = any(name in held_resources for name in claims)
         limit_s = 0 if is_blocked else WAIT_FOR_OLDER_S
@@ -80,7 +80,7 @@ def _index_by_lineage(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
 
 
 def _is_resumed(step: UndoStep) -> bool:
-    return step.loaded is not None and LINEAGE in step.loaded.call.labels
+    return step.loaded is not None and LINEAGE_LABEL in step.loaded.call.labels
 
 
 def _path_to_root(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:

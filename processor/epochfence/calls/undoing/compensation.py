@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls import used_keys
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, parse_call_kind
+from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, parse_call_kind
 from epochfence.calls.finishing.opened_call import OpenedCall, compute_backoff_ms
 from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import settled_at_ms
@@ -45,10 +45,18 @@ from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
-from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, ROLLBACK, TRANSACTION, is_undo
-from epochfence.protocol.conventions.remarks import Why
-from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.relations import (
+    CLAIMS_LABEL,
+    KEY_LABEL,
+    KEY_RUN_LABEL,
+    LINEAGE_LABEL,
+    ROLLBACK,
+    TRANSACTION,
+    is_undo,
+)
+from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.right_to_start import MAX_START_WINDOW_MS
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 from epochfence.system.asyncio_compat import timeout
 
 _PEER_OK_GRACE_MS = 3_000
@@ -70,7 +78,7 @@ class UndoTarget:
     @property
     def lineage(self) -> str:
         """The id of the ledger that lists this call's nested calls."""
-        return self.labels.get(LINEAGE, str(self.ref))
+        return self.labels.get(LINEAGE_LABEL, str(self.ref))
 
 
 class CompensationRunner:
@@ -94,7 +102,7 @@ class CompensationRunner:
             raise failure.args[0] from None
         except PersonNeeded as error:
             call = self._recovery.require_live_call(run)
-            if error.reason != Why.NO_UNDO:
+            if error.reason != ReasonCode.NO_UNDO:
                 compensated_ref = CallRef(run.call_id, run.token.incarnation)
                 await retry(partial(self._call_log.record_undo_refusal, compensated_ref, run.token.epoch, error.reason))
             call.is_undo_refused = True
@@ -174,7 +182,7 @@ class CompensationAttempt:
         self._effect = replace(target.effect, check_last=partial(_require_current_epoch, recovery, run))
         self._start_entry: StartEntry | None = None
         """The resource claims and saved previous state, if the call has resources."""
-        self._attempts: Tries | None = None
+        self._attempts: Attempts | None = None
         """The final state of the tool's attempts, if it can have more than one."""
         self._paused_ms = 0
         """How far the call's deadline was extended while its tool waited for nested undos."""
@@ -187,9 +195,9 @@ class CompensationAttempt:
         if is_finishing(self._target.labels):
             self._attempts = await self._reconcile()
         elif self._tool.idempotent:
-            self._attempts = await AttemptLedger(self._call_log, self._target.ref, Tries(), finishes=False).set_outcome(
-                Ending.DROPPED
-            )
+            self._attempts = await AttemptLedger(
+                self._call_log, self._target.ref, Attempts(), finishes=False
+            ).set_outcome(AttemptOutcome.DROPPED)
         local_run = self._services.open_calls.runs.get(self._run.call_id)
         if local_run is not None:
             local_run.apply(RunEvent.ABORTED)
@@ -200,7 +208,7 @@ class CompensationAttempt:
         nested_error = None
         if kind == ROLLBACK:
             await self._rollbacks.compensate(self._run.call_id, self._run.arguments)
-        elif self._target.may_have_nested_calls and (has_started or LINEAGE in self._target.labels):
+        elif self._target.may_have_nested_calls and (has_started or LINEAGE_LABEL in self._target.labels):
             nested_error = await self._roll_back_nested_calls([] if local_run is None else local_run.nested_call_ids)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
             await self._remove_effect(lease)
@@ -228,12 +236,12 @@ class CompensationAttempt:
     def _opened_ms(self, call: UnfinishedCall) -> int:
         """Return when the call was opened on the log's clock, or an upper bound if that is unknown."""
         if call.opened_at_ms is None or is_undo(self._run.call_id):
-            return self._target.occurred_ms + HOLD_MAX_MS
+            return self._target.occurred_ms + MAX_START_WINDOW_MS
         return call.opened_at_ms
 
     # ---- steps 1 to 3: reconcile, close ledgers, roll back nested calls ----------------------------------------------
 
-    async def _reconcile(self) -> Tries:
+    async def _reconcile(self) -> Attempts:
         """Conclude forward recovery and return the final attempt state. Raises NoAnswer if the call is kept."""
         call = self._recovery.require_live_call(self._run)
         ledger = AttemptLedger(
@@ -241,7 +249,7 @@ class CompensationAttempt:
         )
         if is_undo(self._run.call_id):
             return (await ledger.read()).attempts
-        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, CLAIMS in self._target.labels)
+        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, CLAIMS_LABEL in self._target.labels)
         reconciler = Reconciler(self._recovery, self._services.open_calls, opened, self._run, self._target.lineage)
         return await reconciler.reconcile(self._effect)
 
@@ -250,9 +258,9 @@ class CompensationAttempt:
 
         Also copy the saved previous state into the effect. Raises PersonNeeded if that state may have expired.
         """
-        if CLAIMS in self._target.labels:
-            start_ledger = self._call_log.ledger(ledgers.start(self._target.ref))
-            start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=KEEP_WHILE_UNDONE_MS))
+        if CLAIMS_LABEL in self._target.labels:
+            start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
+            start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
             if start is None and (self._effect.answer is not None or self._may_have_expired()):
                 raise PersonNeeded("the log has forgotten the state before the call")
             if start is None:
@@ -264,7 +272,7 @@ class CompensationAttempt:
     def _get_local_phase(self) -> RunPhase | None:
         """Return the tool's phase if this process ran its only attempt, otherwise None."""
         local_run = self._services.open_calls.runs.get(self._run.call_id)
-        has_several_attempts = self._attempts is not None and self._attempts.begun > 1
+        has_several_attempts = self._attempts is not None and self._attempts.started_count > 1
         if local_run is None or has_several_attempts:
             return None
         return local_run.phase
@@ -280,7 +288,7 @@ class CompensationAttempt:
         # The first attempt may have removed whatever blocked a nested undo. Further retries would only repeat the
         # alerts.
         retry_refused = call is None or not call.is_undo_refused or call.undo_failures <= 1
-        parent = RollbackParent(self._target.ref, self._target.lineage, LINEAGE in self._target.labels)
+        parent = RollbackParent(self._target.ref, self._target.lineage, LINEAGE_LABEL in self._target.labels)
         nested = await self._services.rollback.roll_back_nested_calls(
             parent, local_call_ids, retry_refused=retry_refused
         )
@@ -304,7 +312,7 @@ class CompensationAttempt:
             if step.action is UndoAction.DONE:
                 return
             if step.action is UndoAction.ESCALATE:
-                raise PersonNeeded(Why.NO_UNDO.value)
+                raise PersonNeeded(ReasonCode.NO_UNDO.value)
             await self._require_no_later_duplicate()
             if step.action is UndoAction.RUN:
                 await self._require_no_expired_duplicate()
@@ -343,12 +351,12 @@ class CompensationAttempt:
             return inputs
         return self._adjust_for_attempts(inputs, self._attempts)
 
-    def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Tries) -> UndoInputs:
+    def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
         """Add what the attempt ledger shows: how long requests can still take effect, and whether any did."""
-        has_other_requests = not inputs.has_result or (attempts.begun > 1 and self._tool.idempotent)
-        had_no_effect = attempts.ending is Ending.ABSENT and not self._is_caused_by_late_result()
+        has_other_requests = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
+        had_no_effect = attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()
         if not is_finishing(self._target.labels):
-            had_no_effect |= attempts.begun == 1 and self._recovery.require_live_call(self._run).has_failed_late
+            had_no_effect |= attempts.started_count == 1 and self._recovery.require_live_call(self._run).has_failed_late
             lands_ms = attempts.lands_until_ms if has_other_requests else 0
             return replace(inputs, other_attempts_land_ms=lands_ms, had_no_effect=inputs.had_no_effect or had_no_effect)
         return replace(
@@ -364,7 +372,7 @@ class CompensationAttempt:
 
     async def _require_no_expired_duplicate(self) -> None:
         """Raise PersonNeeded if the undo could remove the effect of an expired call with the same key."""
-        has_keyed_undo = KEY in self._target.labels and self._tool.undo is not None
+        has_keyed_undo = KEY_LABEL in self._target.labels and self._tool.undo is not None
         if has_keyed_undo and await used_keys.has_earlier_effect(self._call_log, self._target.ref):
             raise PersonNeeded(used_keys.UNDO_REFUSAL_REASON)
 
@@ -377,7 +385,7 @@ class CompensationAttempt:
         if dedup_key is None:
             return
         later_ids = await self._recovery.fetch_duplicates_since(run, dedup_key, self._target.occurred_ms)
-        duplicate_ledger = self._call_log.ledger(ledgers.equal(*dedup_key))
+        duplicate_ledger = self._call_log.ledger(ledgers.equal_calls(*dedup_key))
         async for record in duplicate_ledger.iter_newest_first(await duplicate_ledger.fetch_head()):
             if record.at_ms < self._target.occurred_ms or record.entry.call_id == run.call_id:
                 break
@@ -425,7 +433,7 @@ class CompensationAttempt:
             except NoEffect:
                 return
             if tool.undo is None and effect.answer is not None:
-                raise PersonNeeded(Why.NO_UNDO.value)
+                raise PersonNeeded(ReasonCode.NO_UNDO.value)
             if tool.undo is None:
                 return
             await final_check()
@@ -442,7 +450,7 @@ class CompensationAttempt:
         try:
             result = await self._tool.lookup(effect)
         except NoEffect:
-            if self._attempts is None or self._attempts.begun == 1:
+            if self._attempts is None or self._attempts.started_count == 1:
                 raise
             # A refused retry says nothing about the first attempt.
             return effect
@@ -467,8 +475,8 @@ class CompensationAttempt:
             await self._sleep_until(lease.in_doubt_until_ms)
         labels = self._target.labels
         # Free the key, so that the next call with it starts a new run.
-        if KEY in labels:
-            await advance_newest_run(self._call_log, labels[KEY], int(labels[KEY_RUN]) + 1)
+        if KEY_LABEL in labels:
+            await advance_newest_run(self._call_log, labels[KEY_LABEL], int(labels[KEY_RUN_LABEL]) + 1)
         if not lease.ran_final_stage:
             await self._sleep_until(self._call_log.now_ms() + _PEER_OK_GRACE_MS)
         self._recovery.require_live_call(self._run)

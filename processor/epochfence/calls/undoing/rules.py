@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from epochfence.call_view.progress import CallProgress
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
-from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
+from epochfence.protocol.conventions.tries import LEGACY_UNDO_BARRIER
 from epochfence.system.backoff import backoff
 
 _MIN_STAGE_GAP_MS = 5_000
@@ -148,12 +148,12 @@ def evaluate_lease(
 
     A late result gives the compensation a new idempotency `key`, which restarts its stages.
     """
-    completed_stage = newest.done if newest.key == key else 0
+    completed_stage = newest.completed_stage if newest.key == key else 0
     entry = UndoLeaseEntry(key, completed_stage, newest.doubt_until_ms)
     if completed_stage >= stage:
         return LeaseState.DONE, entry
     # Ignore the never-expiring lease that exists only to block 0.3.0 replicas.
-    is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
+    is_leased = now_ms < newest.lease_until_ms < LEGACY_UNDO_BARRIER.lease_until_ms
     return (LeaseState.TAKEN if is_leased else LeaseState.FREE), entry
 
 
@@ -162,7 +162,7 @@ def is_failure_report_pending(newest: UndoLeaseEntry, attempt_seq: int, now_ms: 
 
     Without this check every replica would repeat each attempt, and every repeat would double the backoff.
     """
-    return attempt_seq <= newest.failed_try and now_ms < newest.failed_ms + _FAILURE_REPORT_TIMEOUT_MS
+    return attempt_seq <= newest.failed_attempt_seq and now_ms < newest.failed_at_ms + _FAILURE_REPORT_TIMEOUT_MS
 
 
 def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:

@@ -29,7 +29,7 @@ from epochfence.errors import ClusterError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
-from epochfence.protocol.conventions.relations import undone_by
+from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.system.asyncio_compat import timeout
 
 log = Log()
@@ -68,7 +68,7 @@ class UndoLease:
         self._run = run
         self._tool = tool
         self._claim_resources = claim_resources
-        self._ledger = call_log.ledger(ledgers.undos(CallRef(run.call_id, run.token.incarnation)))
+        self._ledger = call_log.ledger(ledgers.undo_leases(CallRef(run.call_id, run.token.incarnation)))
         self._lease_ms = tool.timeout_ms + tool.settle_ms
         # Most undos have one stage. So the first attempt expects an empty ledger, and does not read it.
         self._assume_empty_ledger = run.attempt == 1 and claim_resources is None
@@ -100,7 +100,7 @@ class UndoLease:
                 newest, call.attempt_seq, self._call_log.now_ms()
             ):
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
-                await self._recovery.wait_for_change(self._run, next_poll_ms, newest.runs_until_ms)
+                await self._recovery.wait_for_change(self._run, next_poll_ms, newest.lease_until_ms)
             elif await self._run_stage(call, entry, stage, undo):
                 self.ran_final_stage = stage is UndoStage.FINAL
                 return
@@ -125,7 +125,7 @@ class UndoLease:
     ) -> bool:
         """Perform steps 1 to 5. Return False if the undo did not run and the ledger must be reread."""
         if undo is None:
-            return await self._compare_and_append(call, replace(entry, done=stage))
+            return await self._compare_and_append(call, replace(entry, completed_stage=stage))
         if self._claim_resources is not None:
             await self._claim_resources()
         async with self._slots.acquire():
@@ -136,7 +136,7 @@ class UndoLease:
                 await self._run_undo(call, entry, undo)
             except _LeaseUnconfirmedError:
                 return False
-        release = self._release(call, replace(entry, done=stage))
+        release = self._release(call, replace(entry, completed_stage=stage))
         if stage is UndoStage.FINAL:
             self._final_release_task = self._recovery.spawn(release)
         else:
@@ -147,7 +147,7 @@ class UndoLease:
         """Acquire or renew the lease. Return False if another process won the race."""
         self._acquired_at_s = asyncio.get_running_loop().time()
         until_ms = self._call_log.now_ms() + self._lease_ms + round(margin_s * 1000)
-        return await self._compare_and_append(call, replace(entry, runs_until_ms=until_ms))
+        return await self._compare_and_append(call, replace(entry, lease_until_ms=until_ms))
 
     @property
     def _age_s(self) -> float:
@@ -198,7 +198,9 @@ class UndoLease:
         except Exception as error:
             failure_entry = entry
             if not isinstance(error, NoAnswer):
-                failure_entry = replace(failure_entry, failed_try=attempt_seq, failed_ms=self._call_log.now_ms())
+                failure_entry = replace(
+                    failure_entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms()
+                )
             if not isinstance(error, NotCompensated | NoAnswer):
                 started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
                 failure_entry = replace(failure_entry, doubt_until_ms=started_ms + self._lease_ms)
@@ -214,7 +216,7 @@ class UndoLease:
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
-                call_id=undone_by(self._run.call_id, {}) or self._run.call_id,
+                call_id=get_undo_target(self._run.call_id, {}) or self._run.call_id,
                 what_to_do="check the later calls on the same thing",
             )
 

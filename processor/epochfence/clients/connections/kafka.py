@@ -52,7 +52,7 @@ from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
-from epochfence.protocol.ledgers import is_request
+from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.system.abandoned_tasks import stop_if_abandoned
@@ -220,7 +220,7 @@ class KafkaConnection(LogConnection):
         self._unacknowledged.add(ack_future)
         ack_future.add_done_callback(self._unacknowledged.discard)
         position = await ack_future
-        if isinstance(event, ToolCall) and not is_request(event):
+        if isinstance(event, ToolCall) and not is_ledger_request(event):
             event_copy = replace(event, labels=dict(event.labels))
             self._recent.cache_result(("call", position.partition, position.offset), event_copy, event.arguments)
         return position

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 
 
@@ -54,7 +54,7 @@ class DecisionFilter:
             and (self.dispatched_tools is None or tool in self.dispatched_tools)
             and self.unsettled in (None, decision.unsettled)
             and self.orphaned_effect in (None, decision.orphaned_effect)
-            and not is_about_ledger(decision)
+            and not is_ledger_decision(decision)
         )
 
 

@@ -12,7 +12,7 @@ from epochfence.log.committed_decision import CommittedDecision, decode_committe
 from epochfence.log.committed_topic import CommittedTopic, open_topic
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.topics import DECISIONS
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.routing import key_of, partition_of
@@ -95,7 +95,7 @@ def list_decisions(
         for record in log.read(spans, follow=follow):
             if position.move_past(record) and (key is None or record.key == key):
                 committed = decode_committed(log.topic, record, decoder)
-                if ledgers or not is_about_ledger(committed.decision):
+                if ledgers or not is_ledger_decision(committed.decision):
                     yield committed
 
 

@@ -12,7 +12,7 @@ from types import FrameType
 
 from epochfence.clients.tool_errors.authorship import find_user_frame
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.protocol.conventions.remarks import bounded
+from epochfence.protocol.conventions.remarks import sanitize_detail
 from epochfence.text.secret_masking import without_credentials
 
 _WITHHELD_ATTR = "__withheld_from_the_log__"
@@ -83,7 +83,7 @@ def format_refusal_reason(error: BaseException) -> str:
         with suppress(Exception):  # a streamed body that was not read
             if body := response.read_body():
                 reason = f"{response.label}: {body}"
-    return bounded(without_credentials(reason))
+    return sanitize_detail(without_credentials(reason))
 
 
 def locate_error(error: BaseException) -> dict[str, str]:

@@ -8,7 +8,7 @@ from typing import Any
 from epochfence.agents.identity.key_text import SECRET_PREFIX, format_key
 from epochfence.agents.values.arguments import CallArguments, to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
-from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
 
@@ -30,6 +30,6 @@ def list_legacy_key_texts(arguments: CallArguments, keys: list[Any], tool_name: 
 
 def is_equal_in_0_2_0(arguments: CallArguments, logged: StoredArguments, call: ToolCall) -> bool:
     """Return whether 0.2.0 stored this call with the same arguments. It logged them raw, and set no labels."""
-    if logged.includes_defaults or logged.digests or CONVERSATION in call.labels:
+    if logged.includes_defaults or logged.digests or CONVERSATION_LABEL in call.labels:
         return False
     return logged.explicit in (to_json_value(arguments.passed), to_json_value(arguments.model_arguments))

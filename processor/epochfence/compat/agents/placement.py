@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import Message, MessageKind, list_restored_ids
 from epochfence.compat.agents.text_turns import Exchange, TextTurn, digests_conflict
-from epochfence.protocol.conventions.ledgers import Receipt
+from epochfence.protocol.conventions.ledgers import TurnReceipt
 
 ToolCallKey = tuple[str, str]
 """(tool_call_id, tool name). Not unique, because models reuse ids."""
@@ -45,7 +45,7 @@ class LoggedConversation:
     """The ledger data needed for the search, oldest first."""
 
     calls: Sequence[LoggedCall]
-    receipts: Sequence[tuple[int, Receipt]]
+    receipts: Sequence[tuple[int, TurnReceipt]]
     """(position at which the turn ended, its receipt)."""
     effect_positions: Sequence[int]
     """Positions of the model's calls whose effects may still exist."""
@@ -88,7 +88,7 @@ class _LoggedTurn:
     end: int
     key: str | None = None
     calls: Sequence[LoggedCall] = ()
-    receipt: Receipt | None = None
+    receipt: TurnReceipt | None = None
     next_turn: "_LoggedTurn | None" = field(default=None, repr=False)
 
     @property

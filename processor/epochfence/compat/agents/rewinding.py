@@ -14,7 +14,7 @@ from epochfence.calls.conversations import count_seen_entries
 from epochfence.compat.agents.placement import LoggedCall, LoggedConversation, RetainedHistory, find_history_end
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTold, ConversationEntry, TurnMark
+from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, ConversationEntry, TurnMark
 
 _UNKNOWN_END_MESSAGE = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
@@ -42,7 +42,7 @@ async def fetch_end_bookmark(
     entries = await ledger.read_records(head)
     logged = LoggedConversation(
         calls=_collect_model_calls(entries, reader.agent),
-        receipts=[(count_seen_entries(receipt.end, head), receipt) for receipt in receipts],
+        receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
         effect_positions=[call.number for call in calls if call.may_stand and call.entry.get("path")],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
@@ -59,14 +59,19 @@ def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], age
     calls: dict[tuple[str, str], LoggedCall] = {}
     for record in entries:
         entry = record.entry
-        if isinstance(entry, CallRequested | CallTold) and entry.agent == agent and entry.note and "path" in entry.note:
-            site_id, tool_call_id, name = entry.note["path"][0]
+        if (
+            isinstance(entry, CallRequested | CallReported)
+            and entry.agent == agent
+            and entry.metadata
+            and "path" in entry.metadata
+        ):
+            site_id, tool_call_id, name = entry.metadata["path"][0]
             call = LoggedCall(
                 position=record.number,
                 call_id=entry.call_id,
                 model_call_id=site_id or entry.call_id,
                 tool_call_key=(tool_call_id, name),
-                turn_key=entry.note.get("turn"),
+                turn_key=entry.metadata.get("turn"),
             )
             calls.setdefault((site_id, entry.call_id), call)
     return list(calls.values())

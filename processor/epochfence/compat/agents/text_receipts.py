@@ -16,7 +16,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.agents import text_turns
 from epochfence.compat.agents.text_turns import TextTurn
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, Receipt
+from epochfence.protocol.conventions.ledgers import CallRequested, TurnReceipt
 
 _MAX_RECEIPTS = 32
 
@@ -37,7 +37,7 @@ class TextReceipts:
         text_turn = self._get_text_turn()
         return None if text_turn is None else text_turn.with_salt(self._conversation)
 
-    async def _read_newest_first(self, limit: int = _MAX_RECEIPTS) -> list[Receipt]:
+    async def _read_newest_first(self, limit: int = _MAX_RECEIPTS) -> list[TurnReceipt]:
         self._head = self._head or await self._ledger.fetch_head()
         if self._head is None:
             return []
@@ -53,7 +53,7 @@ class TextReceipts:
             text_turn = text_turn.with_reply(reply)
         receipt = text_turn.trim_to_base().with_salt(self._conversation).to_receipt(bookmark)
         if head is not None and head.incarnation is not None:
-            receipt = replace(receipt, end=Bookmark(head.count).format(head))
+            receipt = replace(receipt, end_bookmark=Bookmark(head.count).format(head))
         await self._ledger.append(receipt)
 
     async def find_bookmark(self) -> str | None:
@@ -82,7 +82,7 @@ class TextReceipts:
         if self._salted_turn is None:
             return 0
         receipt = text_turns.find_last_finished(self._salted_turn, await self._read_newest_first())
-        return 0 if receipt is None else count_seen_entries(receipt.end, head)
+        return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, head)
 
     def is_from_earlier_turn(self, logged: Seen, finished_count: int, *, has_older_bookmark: bool) -> bool:
         return self._salted_turn is None or text_turns.is_from_earlier_turn(
@@ -98,12 +98,14 @@ class TextReceipts:
         """Return the requests whose turns are known to have no receipt."""
         recent = await self._read_newest_first()
         end_by_turn = {
-            receipt.turn: count_seen_entries(receipt.end, head) for receipt in reversed(recent) if receipt.bookmark
+            receipt.turn: count_seen_entries(receipt.end_bookmark, head)
+            for receipt in reversed(recent)
+            if receipt.bookmark
         }
         # Requests before the oldest receipt read may have receipts beyond the limit, so exclude them.
-        cutoff = count_seen_entries(recent[-1].end, head) if len(recent) == _MAX_RECEIPTS else 0
+        cutoff = count_seen_entries(recent[-1].end_bookmark, head) if len(recent) == _MAX_RECEIPTS else 0
         return [
             request
             for request in requests
-            if request.number > end_by_turn.get(request.entry.note.get("turn", ""), cutoff)
+            if request.number > end_by_turn.get(request.entry.metadata.get("turn", ""), cutoff)
         ]

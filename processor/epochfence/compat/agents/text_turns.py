@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
 from epochfence.compat.agents.attachments import hash_attachments
-from epochfence.protocol.conventions.ledgers import Receipt
+from epochfence.protocol.conventions.ledgers import TurnReceipt
 
 
 class Exchange(NamedTuple):
@@ -82,9 +82,9 @@ class TextTurn:
         fields = {"turn": request.key, "message": request.message_id, "attachments": request.attachments}
         return {name: digest for name, digest in fields.items() if digest}
 
-    def to_receipt(self, bookmark: str | None) -> Receipt:
+    def to_receipt(self, bookmark: str | None) -> TurnReceipt:
         """Build the turn's receipt. `bookmark` comes from its last model request."""
-        return Receipt(
+        return TurnReceipt(
             turn=self.request.key,
             text=self.request.text,
             base=self.base.key,
@@ -186,7 +186,7 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
     return reply, tool_call_id
 
 
-def find_matching_receipt(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
+def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
     """Return the receipt whose bookmark the history may use (rules 1 and 2).
 
     A sliding window changes the keys, so fall back to matching by message id and then by message text.
@@ -206,19 +206,19 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[Receipt]) -> Re
     return None
 
 
-def directly_follows(turn: TextTurn, newest: Receipt) -> bool:
+def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
     """Return whether the turn's base matches the newest receipt, so that older receipts need not be read."""
     return bool(newest.reply) and newest.reply == turn.base.reply and find_matching_receipt(turn, [newest]) is newest
 
 
-def build_revocation(turn: TextTurn, newest_first: Sequence[Receipt], bookmark: str | None) -> Receipt | None:
+def build_revocation(turn: TextTurn, newest_first: Sequence[TurnReceipt], bookmark: str | None) -> TurnReceipt | None:
     """If the newest turn is being retried, return its receipt reset to the history's `bookmark` (rule 2)."""
     if newest_first and newest_first[0].turn == turn.request.key and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
 
-def find_last_finished(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
+def find_last_finished(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
     """Return the newest receipt that is not from a lost attempt of the current turn (rule 3)."""
     lost_count = _count_lost_turns(turn.base, newest_first)
     for index, receipt in enumerate(newest_first):
@@ -227,7 +227,7 @@ def find_last_finished(turn: TextTurn, newest_first: Sequence[Receipt]) -> Recei
     return None
 
 
-def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[Receipt]) -> int:
+def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceipt]) -> int:
     """Count the most recent turns that are provably missing from a history ending in `last_exchange`."""
     for index, receipt in enumerate(newest_first):
         if index and all(_matches_only_earlier(last_exchange, receipt, later) for later in newest_first[:index]):
@@ -239,7 +239,7 @@ def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[Receipt]) 
     return 0
 
 
-def _matches_only_earlier(last_exchange: Exchange, earlier: Receipt, later: Receipt) -> bool:
+def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: TurnReceipt) -> bool:
     """Return whether the exchange matches `earlier`, and at least one digest rules out `later`."""
     digests = [
         (last_exchange.text, earlier.text, later.text),

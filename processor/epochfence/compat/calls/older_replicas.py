@@ -31,9 +31,9 @@ from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
-from epochfence.protocol.conventions.closings import Closer, closing_of
+from epochfence.protocol.conventions.closings import Closer, parse_resolution
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import block_of, is_undo, undo_id
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
@@ -110,7 +110,7 @@ class LegacyReplicaMonitor:
     def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
         """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
         decision = committed.decision
-        rolled_back_ms = self._fenced_ms_by_undo_id.get(undo_id(decision.call_id))
+        rolled_back_ms = self._fenced_ms_by_undo_id.get(to_undo_id(decision.call_id))
         if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
             return None
         kind = parse_call_kind(decision.call_id)
@@ -148,7 +148,7 @@ class LegacyReplicaMonitor:
 def _is_final_undo_ok(decision: Decision) -> bool:
     if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE) or decision.unsettled:
         return False
-    return closing_of(decision).by is Closer.UNDO
+    return parse_resolution(decision).closed_by is Closer.UNDO
 
 
 def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
@@ -162,7 +162,7 @@ def _must_settle(call: UnfinishedCall) -> bool:
         dispatch = call.undo_decision.decision.dispatch
     if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
         return False
-    if block_of(call.call_id, call.tool.name) is not None:
+    if get_block_kind(call.call_id, call.tool.name) is not None:
         return False  # a transaction sends no request of its own
     return call.tool.undo is not None and call.tool.in_doubt != "finish"
 

@@ -3,10 +3,10 @@
 The barrier is an undo lease that never expires. Version 0.3.0 waits for it, while later versions ignore it.
 """
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, LedgerRecord
+from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
-from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
+from epochfence.protocol.conventions.tries import LEGACY_UNDO_BARRIER
 
 _UPGRADE_WINDOW_MS = 7 * 24 * 3_600_000
 """How long after its last call a legacy replica may still be running or be restarted."""
@@ -14,18 +14,18 @@ _UPGRADE_WINDOW_MS = 7 * 24 * 3_600_000
 
 async def set_undo_barrier(call_log: CallLog, call_ref: CallRef) -> bool:
     """Write the barrier. Return False if an undo has already started, in which case the call must not be finished."""
-    lease_ledger = call_log.ledger(ledgers.undos(call_ref))
-    head = await lease_ledger.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
+    lease_ledger = call_log.ledger(ledgers.undo_leases(call_ref))
+    head = await lease_ledger.append(LEGACY_UNDO_BARRIER, expect=0, keep_ms=UNDO_KEEP_MS)
     return _starts_with_barrier(await lease_ledger.read_records(head))
 
 
 async def has_undo_barrier(call_log: CallLog, call_ref: CallRef) -> bool:
-    lease_ledger = call_log.ledger(ledgers.undos(call_ref))
+    lease_ledger = call_log.ledger(ledgers.undo_leases(call_ref))
     return _starts_with_barrier(await lease_ledger.read_records(await lease_ledger.fetch_head()))
 
 
 def _starts_with_barrier(leases: list[LedgerRecord[UndoLeaseEntry]]) -> bool:
-    return bool(leases) and leases[0].entry == BARS_OLDER_REPLICAS
+    return bool(leases) and leases[0].entry == LEGACY_UNDO_BARRIER
 
 
 class LegacyReplicaActivity:

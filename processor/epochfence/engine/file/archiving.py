@@ -17,13 +17,13 @@ from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.log.file.archived import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
-from epochfence.protocol.ledgers import PREFIX, key_in_table, ledger_answer, ledger_of
+from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response, to_ledger_state, to_table_key
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_checkpoint, is_ledger_row
 from epochfence.wire.routing import partition_of
 
 _EXPIRE_BATCH_SIZE = 5_000
 _SWEEP_BATCH_SIZE = 2_000
-_LEDGER_KEY_PREFIX = PREFIX.encode()
+_LEDGER_KEY_PREFIX = LEDGER_PREFIX.encode()
 
 
 def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> list[open_work.RetentionNeed]:
@@ -40,7 +40,7 @@ def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms:
     table = {}
     for call in open_calls:
         for table_key in open_work.get_dependency_keys(call):
-            partition = partition_of(table_key.removeprefix(key_in_table("")).encode(), partition_count)
+            partition = partition_of(table_key.removeprefix(to_table_key("")).encode(), partition_count)
             for _, value, _ in log.query_table(partition, '"key" = ?', table_key.encode()):
                 table[table_key] = decoder.record(value)
     return [
@@ -127,13 +127,13 @@ def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int)
             return True
         if topic != "decisions" or not key.startswith(_LEDGER_KEY_PREFIX):
             return False
-        ledger_rows = log.query_table(partition, '"key" = ?', key_in_table("").encode() + key)
-        response = ledger_answer(decoder.decision(row[3])) if ledger_rows else None
+        ledger_rows = log.query_table(partition, '"key" = ?', to_table_key("").encode() + key)
+        response = parse_ledger_response(decoder.decision(row[3])) if ledger_rows else None
         if response is None or response.body is None:
             return False
-        ledger = ledger_of(decoder.record(ledger_rows[0][1]))
-        if needs_only_newest_entry(PREFIX + response.name):
-            return response.ledger.newest_seq == ledger.newest_seq
-        return response.ledger.incarnation == ledger.incarnation
+        ledger = to_ledger_state(decoder.record(ledger_rows[0][1]))
+        if needs_only_newest_entry(LEDGER_PREFIX + response.name):
+            return response.state.newest_seq == ledger.newest_seq
+        return response.state.incarnation == ledger.incarnation
 
     return is_needed

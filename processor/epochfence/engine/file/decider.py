@@ -22,8 +22,8 @@ from epochfence.log.file.file_system_checks import read_file_identity
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import AppendAck, DecisionRecord, EventToAppend
 from epochfence.logger import Log
-from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS, Parameters
-from epochfence.protocol.ledgers import FIRST_RULES
+from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.ledgers import MIN_LEDGER_RULES_VERSION
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
@@ -51,7 +51,7 @@ class Decider:
         self._path, self._parameters = path, parameters
         self._output_decoder = OutputDecoder(FileSchemaLookup(path))
         # An old rules_version is configured to support old clients, which can read only format 1.
-        file_format = FORMAT if parameters.rules_version >= FIRST_RULES else 1
+        file_format = FORMAT if parameters.rules_version >= MIN_LEDGER_RULES_VERSION else 1
         self._log = LogFile(path, writable=True, prefix=prefix, format=file_format)
         self.topic_metadata, self.prefix = self._log.topic_metadata, self._log.prefix
         stat = path.stat()
@@ -189,8 +189,8 @@ class Decider:
         if trust_clock:
             self._clock = SteadyClock(None)
         steady_ms = min(now_ms, self._clock.now_ms(now_ms, since_boot_ms()))
-        has_fixed_retention = configured.retention_ms != UNTIL_ARCHIVED_MS
-        age_ms = max(older_than_ms, configured.retention_ms if has_fixed_retention else ARCHIVED_AFTER_MS)
+        has_fixed_retention = configured.retention_ms != RETAIN_UNTIL_ARCHIVED_MS
+        age_ms = max(older_than_ms, configured.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS)
         cutoff_ms = archiving.find_safe_cutoff_ms(self._log, self._output_decoder, max(0, steady_ms - age_ms))
         batch_cutoff_ms = cutoff_ms if has_fixed_retention else archiving.find_batch_cutoff_ms(self._log, cutoff_ms)
         decisions: list[DecisionRecord] = []

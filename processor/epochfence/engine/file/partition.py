@@ -127,7 +127,7 @@ class FilePartition:
             self._listener(self.partition_id, result)
         if self._watchdog is not None:
             self._watchdog.observe(table_changes.changed.values(), time.monotonic(), just_started=True)
-            self._watchdog.remove_expired(table_changes.forgotten)
+            self._watchdog.remove_expired(table_changes.expired)
 
     def set_commit_listener(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
         """Call `listener(partition_id, result)` after each commit. Return the partition's task."""

@@ -66,7 +66,7 @@ class FileTable:
         )
         self.closed_count = self._log.count_closed(self._partition)
 
-    def recall(self, call_id: str) -> CallRecord | None:
+    def get_record(self, call_id: str) -> CallRecord | None:
         """Return the record of a closed call or a ledger, or None."""
         rows = self._log.query_table(self._partition, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
         if not rows:
@@ -75,7 +75,7 @@ class FileTable:
             self._loaded_ids.add(call_id)
         return self._decoder.record(rows[0][1])
 
-    def due(self, before_ms: int) -> list[tuple[int, str]]:
+    def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         rows = self._log.list_closed_before(self._partition, before_ms) if before_ms > self._oldest_ms else []
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
@@ -91,10 +91,10 @@ class FileTable:
         ]
         self._write(
             [*written, TableRow(CHECKPOINT_KEY, rows[-1][1] or b"")],
-            [call_id.encode() for call_id in table_changes.forgotten],
+            [call_id.encode() for call_id in table_changes.expired],
         )
         self._closed_delta += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
-        self._closed_delta -= len(self._loaded_ids & {*table_changes.changed, *table_changes.forgotten})
+        self._closed_delta -= len(self._loaded_ids & {*table_changes.changed, *table_changes.expired})
 
     def _write(self, rows: list[TableRow], deleted_keys: list[bytes]) -> None:
         self._oldest_ms = min([self._oldest_ms, *(row.closed_at_ms for row in rows if row.closed_at_ms is not None)])

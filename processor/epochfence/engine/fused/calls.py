@@ -18,7 +18,7 @@ from epochfence.engine.fused.digests import hash_call, sha256_digest
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
 from epochfence.engine.fused.reading import UnusualError, starts_with
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
 from epochfence.protocol.records import CallRecord, RememberedOrphan, body_digest
 from epochfence.protocol.vocabulary import (
@@ -34,7 +34,7 @@ from epochfence.protocol.vocabulary import (
 )
 
 # These mark events that may resolve a call in doubt. They fall back, because only the fold's path counts resolutions.
-_FINISHED_EVENT_ID_PREFIX: Final = f"{Why.FINISHED}/".encode()
+_FINISHED_EVENT_ID_PREFIX: Final = f"{ReasonCode.FINISHED}/".encode()
 _KEPT_EXECUTION_ID: Final = KEPT_EXECUTION_ID.encode()
 
 

@@ -17,7 +17,15 @@ from epochfence.engine.fused.events import EventFields
 from epochfence.engine.fused.reading import UnusualError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
-from epochfence.protocol.ledgers import APPEND, CLOSE, HEAD, MAX_KEEP_MS, LedgerVerdict, fold_ledger, request
+from epochfence.protocol.ledgers import (
+    APPEND,
+    CLOSE,
+    HEAD,
+    MAX_KEEP_MS,
+    LedgerVerdict,
+    build_ledger_request,
+    fold_ledger,
+)
 from epochfence.protocol.records import CallRecord, copy_record
 from epochfence.protocol.vocabulary import RULES_VERSION
 
@@ -30,7 +38,7 @@ _MAX_COUNT_DIGITS: Final = 18
 
 def _build_empty_ledger() -> CallRecord:
     """Build a template record by having the reference rules close a new ledger, then resetting it to open."""
-    close_request = request("", "name", CLOSE, None, None, 0, "", 0)
+    close_request = build_ledger_request("", "name", CLOSE, None, None, 0, "", 0)
     record = fold_ledger(None, close_request, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
     assert record is not None
     record.settled_epoch = None

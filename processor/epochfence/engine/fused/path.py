@@ -15,8 +15,8 @@ from epochfence.engine.fused.reading import UnusualError, starts_with
 from epochfence.engine.merge import InputRecord
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
-from epochfence.protocol.invariants import broken_ledger_change, broken_record, broken_transition
-from epochfence.protocol.ledgers import PREFIX, key_in_table
+from epochfence.protocol.invariants import find_ledger_violation, find_record_violation, find_transition_violation
+from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
 from epochfence.protocol.snapshot import UnfinishedIndex
@@ -30,7 +30,7 @@ SUPPORTED_RULES_VERSIONS: Final = (3,)
 DecisionCountKey = tuple[Verdict, Reason, bool]
 """(verdict, reason, orphaned_effect)"""
 
-_LEDGER_PREFIX: Final = PREFIX.encode()
+_LEDGER_PREFIX: Final = LEDGER_PREFIX.encode()
 
 
 class FusedPath:
@@ -102,20 +102,20 @@ class FusedPath:
             raise UnusualError
 
     def _open_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
-        if self._partition.record(call_id) is not None:
+        if self._partition.get_record(call_id) is not None:
             raise UnusualError
         after = open_call(call_id, self._event, self._partition.seq + 1, input_record.offset, input_record.timestamp_ms)
         return self._encode_and_store(input_record, key, OPENED, None, after)
 
     def _update_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
-        before = self._partition.record(call_id)
+        before = self._partition.get_record(call_id)
         if before is None:
             raise UnusualError
         after = copy_record(before)
         after.seq = self._partition.seq + 1
         after.call_seq += 1
         template = apply_event(after, self._event, input_record.timestamp_ms)
-        if broken_transition(before, after, template.verdict, template.has_dispatch) is not None:
+        if find_transition_violation(before, after, template.verdict, template.has_dispatch) is not None:
             raise UnusualError
         return self._encode_and_store(input_record, key, template, before, after)
 
@@ -127,13 +127,13 @@ class FusedPath:
         before: CallRecord | None,
         after: CallRecord,
     ) -> bytes:
-        if broken_record(after) is not None:
+        if find_record_violation(after) is not None:
             raise UnusualError
         decision = self._writer.encode_call_decision(input_record, key, self._event, template, after)
         self._partition.replace_call(before, after)
         if self._unfinished_index is not None:
             # For every fast-path transition, `to_snapshot_mark` would return the plain seq.
-            self._unfinished_index.note(after, after.seq)
+            self._unfinished_index.record_decision(after, after.seq)
         self._counts[template.index] += 1
         self._advance(input_record)
         return decision
@@ -141,15 +141,15 @@ class FusedPath:
     def _handle_ledger_request(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         if len(key) == len(_LEDGER_PREFIX) or not starts_with(key, _LEDGER_PREFIX):
             raise UnusualError
-        table_key = key_in_table(call_id)
-        before = self._partition.record(table_key)
+        table_key = to_table_key(call_id)
+        before = self._partition.get_record(table_key)
         seq = self._partition.seq + 1
         handler = self._ledger_handler
         handler.decide(table_key, before, self._event, seq, input_record.offset, input_record.timestamp_ms)
         decision = self._writer.encode_ledger_decision(input_record, key, self._event, seq, handler.response)
         after = handler.record
         if after is not None:
-            if broken_ledger_change(before, after, seq) is not None:
+            if find_ledger_violation(before, after, seq) is not None:
                 raise UnusualError
             self._partition.replace_ledger(before, after, self._event.timeout_ms)
         self._advance(input_record)
@@ -157,4 +157,4 @@ class FusedPath:
 
     def _advance(self, input_record: InputRecord) -> None:
         self._partition.seq += 1
-        self._partition.note_time(input_record.timestamp_ms)
+        self._partition.observe_timestamp(input_record.timestamp_ms)

@@ -35,7 +35,7 @@ from epochfence.log.kafka.group_requests import fetch_committed_offsets
 from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_watermarks, fetch_last_records
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.seal import Head, seq_named_in
+from epochfence.protocol.seal import SealHead, parse_metadata_seq
 from epochfence.wire.codec import (
     CHECKPOINT_KEY,
     OutputDecoder,
@@ -97,7 +97,7 @@ def ends_with_last_commit(
         return task.seq == table_seq == 0
     try:
         checkpoint = output_decoder.glance(last_decision.value).checkpoint
-        if checkpoint is None or Head(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
+        if checkpoint is None or SealHead(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
             return False
         if last_row is None or last_row.key != CHECKPOINT_KEY:
             return last_row is None and table_seq == 0
@@ -120,7 +120,7 @@ def parse_group_position(
     by_topic = {position.topic: position for position in committed if position.partition == partition}
     positions = [by_topic[topic] for topic in topic_metadata.input_topics if topic in by_topic]
     offsets = {position.topic: max(position.offset, 0) for position in positions}
-    checkpoint_seqs = [seq for position in positions if (seq := seq_named_in(position.metadata)) is not None]
+    checkpoint_seqs = [seq for position in positions if (seq := parse_metadata_seq(position.metadata)) is not None]
     return GroupPosition(
         tuple(offsets.get(topic, 0) for topic in topic_metadata.input_topics), max(checkpoint_seqs, default=None)
     )

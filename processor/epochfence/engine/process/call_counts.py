@@ -44,7 +44,7 @@ class CallCounts:
         """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
         self._failed_epochs.update(escalated)
         self._observe(table_changes.changed.values(), False)
-        for call_id in table_changes.forgotten:
+        for call_id in table_changes.expired:
             self._tool_by_standing_call.pop(call_id, None)  # a closed call is in no other count
             self._operator_call_ids.discard(call_id)
             self._failed_epochs.pop(call_id, None)

@@ -23,7 +23,7 @@ from epochfence.engine.process.call_counts import MAX_TOOL_LABELS, CallCounts
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.input_lag import InputLag
 from epochfence.engine.task import CommitResult, PartitionTask
-from epochfence.protocol.conventions.finishing import DoubtEnd
+from epochfence.protocol.conventions.finishing import DoubtResolution
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
@@ -75,7 +75,7 @@ class Metrics(Collector):
         self.expired_timeout_waits = 0
         self._double_compensations = 0
         self._orphaned_effects = 0
-        self._doubt_resolutions = Counter(dict.fromkeys(DoubtEnd, 0))
+        self._doubt_resolutions = Counter(dict.fromkeys(DoubtResolution, 0))
         self._fallback_count = 0
         self._abort_count = 0
         self._watchdog_timeouts = 0

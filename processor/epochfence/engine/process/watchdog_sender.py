@@ -56,7 +56,7 @@ class WatchdogSender:
         watchdog = self._watchdogs.get(partition)
         if watchdog is not None:
             watchdog.observe(table_changes.changed.values(), time.monotonic())
-            watchdog.remove_expired(table_changes.forgotten)
+            watchdog.remove_expired(table_changes.expired)
 
     def send_due_timeouts(self, tasks: dict[int, PartitionTask]) -> int:
         """Send a batch of due timeouts and return its size. An undelivered one is due again after the grace period."""

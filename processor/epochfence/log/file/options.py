@@ -3,7 +3,7 @@
 import json
 from typing import TYPE_CHECKING, NamedTuple
 
-from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 
 # Importing Settings would take a quarter of the processor's startup time.
 if TYPE_CHECKING:
@@ -21,7 +21,9 @@ class ProcessorOptions(NamedTuple):
     @classmethod
     def from_settings(cls, settings: "Settings") -> "ProcessorOptions":
         """Build the options. Closed calls live on disk here, so by default they are retained until archived."""
-        retention_ms = settings.retention_ms if "retention_ms" in settings.model_fields_set else UNTIL_ARCHIVED_MS
+        retention_ms = (
+            settings.retention_ms if "retention_ms" in settings.model_fields_set else RETAIN_UNTIL_ARCHIVED_MS
+        )
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
         address = ""
         if "metrics_address" in settings.model_fields_set:

@@ -48,7 +48,7 @@ from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.operations.watch_webhooks import CommandReceiver
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
 from epochfence.system.asyncio_compat import timeout
@@ -181,7 +181,7 @@ class ProxyFence(SessionFence):
         """Periodically delete the spilled bodies of calls that have expired from the log."""
 
         def is_unfinished(call_id: str) -> bool:
-            return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, undo_id(call_id)))
+            return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
 
         async def is_retained(call_id: str) -> bool:
             return await self._runtime.log.fetch_state(call_id) is not None
@@ -209,8 +209,8 @@ class ProxyFence(SessionFence):
         assert self._undoer is not None
         wait_reason_by_id = {}
         for call_id, waiting in list(self._undoer.waiting.items()):
-            wait_reason_by_id[call_id] = wait_reason_by_id[undo_id(call_id)] = waiting.reason
-            if self._runtime.unfinished.calls.keys().isdisjoint([call_id, undo_id(call_id)]):
+            wait_reason_by_id[call_id] = wait_reason_by_id[to_undo_id(call_id)] = waiting.reason
+            if self._runtime.unfinished.calls.keys().isdisjoint([call_id, to_undo_id(call_id)]):
                 del self._undoer.waiting[call_id]  # an operator has resolved it
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
         return [
@@ -248,7 +248,7 @@ class ProxyFence(SessionFence):
         """
         assert self._undoer is not None
         for call_id, undo in self._undoer.waiting.items():
-            if call.call_id in (call_id, undo_id(call_id)):
+            if call.call_id in (call_id, to_undo_id(call_id)):
                 return undo.needs_sign_in
         if call.aborted_at_ms is None:
             return False

@@ -49,7 +49,7 @@ async def fetch_latest_claimants(runtime: Calls, resources: Iterable[str]) -> li
     """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:
-        claim = await runtime.log.ledger(ledgers.resource(name)).fetch_newest_entry()
+        claim = await runtime.log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
         if claim is not None:
             call_ids.append(claim.call.call_id)
     return call_ids

@@ -39,7 +39,7 @@ from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.target import register_schema, require_publisher_acls
-from epochfence.protocol.ledgers import is_about_ledger
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import published_decision_schema_text
@@ -155,7 +155,7 @@ class DecisionPublisher:
                 continue
             if decision.seq > last_seq + 1:
                 self._report_gap(state, partition, last_seq + 1, decision.seq - 1)
-            if not is_about_ledger(decision):
+            if not is_ledger_decision(decision):
                 key, value = encoder.encode(decision, partition, offset)
                 writer.write(partition, key, value, build_position_header(state.ids, decision.seq, offset))
                 published_seq = decision.seq

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic_core import to_json
 
-from epochfence.protocol.conventions.remarks import without_detail
+from epochfence.protocol.conventions.remarks import strip_detail
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder
@@ -75,7 +75,7 @@ def _build_fields(decision: Decision, partition: int, offset: int) -> dict[str, 
         "outcome": _ENUM_STRINGS[decision.outcome],
         "cause": _ENUM_STRINGS[decision.cause],
         "execution_id": decision.execution_id,
-        "event_id": without_detail(source.event_id),
+        "event_id": strip_detail(source.event_id),
         "input_topic": source.topic,
         "input_offset": source.offset,
         "input_timestamp_ms": source.timestamp_ms,

@@ -22,7 +22,7 @@ from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
 from epochfence.logger import Log
 from epochfence.operations.publishing.state_files import warn_state_reset
-from epochfence.protocol.conventions.relations import is_undo, undo_id
+from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.stories import State, Story
@@ -229,7 +229,7 @@ class OutcomeStore:
             return {key.decode(): self._load_publishable_summary(key.decode()) for (key,) in rows}
 
     def _load_publishable_summary(self, call_id: str) -> Story | None:
-        merged = merge_undos([*self._load_all_summaries(call_id), *self._load_all_summaries(undo_id(call_id))])
+        merged = merge_undos([*self._load_all_summaries(call_id), *self._load_all_summaries(to_undo_id(call_id))])
         candidates = [summary for summary in merged if summary.call_id == call_id and _is_publishable(summary)]
         return max(candidates, key=_precedence, default=None)
 

@@ -16,14 +16,14 @@ A `CallRecord` stores only a digest of the execution_id, so it shows that an eff
 from enum import StrEnum
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.remarks import Why, remark_of
+from epochfence.protocol.conventions.remarks import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord, digest
 from epochfence.protocol.vocabulary import Reason
 
 KEPT_EXECUTION_ID = "kept"
 _KEPT_DIGEST = digest(KEPT_EXECUTION_ID)
-_KEEPING = f"{Why.KEEPING}/"
+_OPERATOR_EPOCH_PREFIX = f"{ReasonCode.OPERATOR_EPOCH}/"
 
 
 class Closer(StrEnum):
@@ -34,47 +34,47 @@ class Closer(StrEnum):
     FENCE = "fence"
 
 
-class Closing(NamedTuple):
+class Resolution(NamedTuple):
     """How a call was closed. `operator_name` and `note` are empty unless an operator supplied them."""
 
-    by: Closer
-    effect_stays: bool
-    name: str = ""
+    closed_by: Closer
+    is_effect_kept: bool
+    operator_name: str = ""
     note: str = ""
 
 
-def signed_note(name: str, note: str) -> str:
+def format_operator_note(operator_name: str, note: str) -> str:
     """Return `NAME: NOTE`, the detail text in the event id of an operator's OK."""
-    return f"{name.replace(': ', ' ')}: {note}".removesuffix(": ")
+    return f"{operator_name.replace(': ', ' ')}: {note}".removesuffix(": ")
 
 
-def keeps_effect(ok: Decision) -> bool:
+def keeps_effect(ok_decision: Decision) -> bool:
     """Return whether the OK keeps the effect. It does not if an undo had already reported OK."""
-    return ok.execution_id == KEPT_EXECUTION_ID and ok.reason is Reason.NONE
+    return ok_decision.execution_id == KEPT_EXECUTION_ID and ok_decision.reason is Reason.NONE
 
 
-def closing_of(ok: Decision) -> Closing:
-    why, detail = remark_of(ok.input.event_id)
-    name, _, note = detail.partition(": ")
-    if not keeps_effect(ok):
-        if why == Why.BY_HAND:
-            return Closing(Closer.PERSON, False, name, note)
-        return Closing(Closer.UNDO, False)
-    if why == Why.KEPT_BY_THE_FENCE:
-        return Closing(Closer.FENCE, True)
-    if why == Why.KEPT:
-        return Closing(Closer.PERSON, True, name, note)
-    return Closing(Closer.PERSON, True)
+def parse_resolution(ok_decision: Decision) -> Resolution:
+    code, detail = parse_event_reason(ok_decision.input.event_id)
+    operator_name, _, note = detail.partition(": ")
+    if not keeps_effect(ok_decision):
+        if code == ReasonCode.UNDONE_BY_HAND:
+            return Resolution(Closer.PERSON, False, operator_name, note)
+        return Resolution(Closer.UNDO, False)
+    if code == ReasonCode.KEPT_BY_FENCE:
+        return Resolution(Closer.FENCE, True)
+    if code == ReasonCode.KEPT:
+        return Resolution(Closer.PERSON, True, operator_name, note)
+    return Resolution(Closer.PERSON, True)
 
 
-def is_sent_by_operator(ok: Decision) -> bool:
+def is_sent_by_operator(ok_decision: Decision) -> bool:
     """Return whether an operator sent the OK, regardless of whether it was accepted."""
-    return remark_of(ok.input.event_id).why in (Why.BY_HAND, Why.KEPT)
+    return parse_event_reason(ok_decision.input.event_id).code in (ReasonCode.UNDONE_BY_HAND, ReasonCode.KEPT)
 
 
-def prepares_keeping(decision: Decision) -> bool:
+def opens_operator_epoch(decision: Decision) -> bool:
     """Return whether the event is a Timeout sent only to start an epoch for an operator's OK."""
-    return decision.input.event_id.startswith(_KEEPING)
+    return decision.input.event_id.startswith(_OPERATOR_EPOCH_PREFIX)
 
 
 def was_kept(record: CallRecord) -> bool:

@@ -7,16 +7,16 @@ the reason code in the failed compensation's event id.
 from enum import Enum, auto
 
 from epochfence.protocol.conventions.finishing import FinishLabel
-from epochfence.protocol.conventions.relations import CONVERSATION, FINISH, KEY
-from epochfence.protocol.conventions.remarks import Remark, Why
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, FINISH_LABEL, KEY_LABEL
+from epochfence.protocol.conventions.remarks import EventReason, ReasonCode
 from epochfence.protocol.events import ToolCall
 
 EPOCHS_WITHOUT_UNDO = 2
 """The `max_epochs` of a tool without an undo. The call escalates after its first compensation fails."""
 
 # Releases up to 0.3.0 had no reason codes for these two cases, so their messages must be matched.
-_NO_UNDO_PAYLOADS = (b"no undo", b"no tool undoes it: a person must look")
-_INNER_NO_UNDO_END = "was not undone: no undo"
+_LEGACY_NO_UNDO_PAYLOADS = (b"no undo", b"no tool undoes it: a person must look")
+_LEGACY_NESTED_NO_UNDO_SUFFIX = "was not undone: no undo"
 
 
 class UndoFailure(Enum):
@@ -34,22 +34,22 @@ class UndoFailure(Enum):
 
 def has_no_undo(fenced_call: ToolCall) -> bool:
     """Return whether the tool has no undo. Only meaningful if `is_opened_by_fence` is true."""
-    return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO or fenced_call.labels.get(FINISH) == FinishLabel.NO_UNDO
+    return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO or fenced_call.labels.get(FINISH_LABEL) == FinishLabel.NO_UNDO
 
 
-def is_of_a_fence(call: ToolCall) -> bool:
+def is_opened_by_fence(call: ToolCall) -> bool:
     """Return whether a `Fence` opened the call. For other clients, `max_epochs` implies nothing about the undo."""
-    return call.runner == call.source and (CONVERSATION in call.labels or KEY in call.labels)
+    return call.runner == call.source and (CONVERSATION_LABEL in call.labels or KEY_LABEL in call.labels)
 
 
-def undo_failure_of(remark: Remark, payload: bytes | None = None) -> UndoFailure:
+def classify_undo_failure(reason: EventReason, payload: bytes | None = None) -> UndoFailure:
     """Classify a failed compensation. Pass the event's `payload`, if available, to recognise legacy events."""
-    if remark.why == Why.NO_UNDO or payload in _NO_UNDO_PAYLOADS:
+    if reason.code == ReasonCode.NO_UNDO or payload in _LEGACY_NO_UNDO_PAYLOADS:
         return UndoFailure.NO_UNDO
-    if remark.why == Why.INNER_NO_UNDO:
+    if reason.code == ReasonCode.NESTED_NO_UNDO:
         return UndoFailure.INNER_NO_UNDO
-    if remark.why != Why.REFUSED:
+    if reason.code != ReasonCode.REFUSED:
         return UndoFailure.PASSING
-    if remark.detail.endswith(_INNER_NO_UNDO_END):
+    if reason.detail.endswith(_LEGACY_NESTED_NO_UNDO_SUFFIX):
         return UndoFailure.INNER_NO_UNDO
     return UndoFailure.REFUSED

@@ -14,17 +14,17 @@ looking up its effect, instead of undoing it. The steps are marked in event ids,
 from collections.abc import Mapping
 from enum import StrEnum
 
-from epochfence.protocol.conventions.closings import Closer, closing_of
-from epochfence.protocol.conventions.relations import FINISH
-from epochfence.protocol.conventions.remarks import Why, remark_of
+from epochfence.protocol.conventions.closings import Closer, parse_resolution
+from epochfence.protocol.conventions.relations import FINISH_LABEL
+from epochfence.protocol.conventions.remarks import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
 """The detail in the event id of a finishing call's ToolCall."""
-_RESENT = ", resent after its lookup found nothing"
-_OPENING_END = f" {FINISH_DETAIL}"
-_FINISHED = f"{Why.FINISHED}/"
+_RESENT_SUFFIX = ", resent after its lookup found nothing"
+_FINISHING_CALL_SUFFIX = f" {FINISH_DETAIL}"
+_FINISHED_PREFIX = f"{ReasonCode.FINISHED}/"
 
 
 class FinishLabel(StrEnum):
@@ -42,7 +42,7 @@ class FinishedBy(StrEnum):
     LOOKUP = "lookup"
 
 
-class DoubtEnd(StrEnum):
+class DoubtResolution(StrEnum):
     """How an in-doubt call was resolved with its effect left in place. The values are metric labels."""
 
     FINISHED = "finished"
@@ -51,56 +51,56 @@ class DoubtEnd(StrEnum):
 
 
 def is_finishing(labels: Mapping[str, str]) -> bool:
-    return FINISH in labels
+    return FINISH_LABEL in labels
 
 
-def opens_finishing_call(opening: Decision) -> bool:
-    return opening.input.event_id.endswith(_OPENING_END)
+def opens_finishing_call(open_decision: Decision) -> bool:
+    return open_decision.input.event_id.endswith(_FINISHING_CALL_SUFFIX)
 
 
-def finished_why(by: FinishedBy, *, is_resent: bool = False) -> str:
+def format_finished_reason(result_source: FinishedBy, *, is_resent: bool = False) -> str:
     """Build the `new_id` argument for a SUCCESS that resolves an in-doubt call."""
-    return f"{Why.FINISHED}\n{by}{_RESENT if is_resent else ''}"
+    return f"{ReasonCode.FINISHED}\n{result_source}{_RESENT_SUFFIX if is_resent else ''}"
 
 
-def finished_by(success: Decision) -> FinishedBy | None:
+def parse_finished_by(success_decision: Decision) -> FinishedBy | None:
     """Return how the result was recovered, or None if it arrived on time."""
-    if not success.input.event_id.startswith(_FINISHED):
+    if not success_decision.input.event_id.startswith(_FINISHED_PREFIX):
         return None
-    detail = remark_of(success.input.event_id).detail.removesuffix(_RESENT)
-    return next((by for by in FinishedBy if by == detail), None)
+    detail = parse_event_reason(success_decision.input.event_id).detail.removesuffix(_RESENT_SUFFIX)
+    return next((result_source for result_source in FinishedBy if result_source == detail), None)
 
 
-def is_resent(success: Decision) -> bool:
+def is_resent(success_decision: Decision) -> bool:
     """Return whether the request was resent because a lookup found nothing.
 
     If the lookup read stale data, the effect now exists twice.
     """
-    return success.input.event_id.endswith(_RESENT)
+    return success_decision.input.event_id.endswith(_RESENT_SUFFIX)
 
 
-def kept_why(answer_seq: int) -> str:
+def format_kept_reason(result_seq: int) -> str:
     """Build the `new_id` argument for the OK with which a `Fence` keeps a late result."""
-    return f"{Why.KEPT_BY_THE_FENCE}\n{answer_seq}"
+    return f"{ReasonCode.KEPT_BY_FENCE}\n{result_seq}"
 
 
-def kept_answer_seq(ok: Decision) -> int | None:
+def parse_kept_result_seq(ok_decision: Decision) -> int | None:
     """Return the `seq` of the decision that carries the kept result as evidence, or None for any other OK."""
-    why, detail = remark_of(ok.input.event_id)
-    if why != Why.KEPT_BY_THE_FENCE or not (detail.isascii() and detail.isdigit()):
+    code, detail = parse_event_reason(ok_decision.input.event_id)
+    if code != ReasonCode.KEPT_BY_FENCE or not (detail.isascii() and detail.isdigit()):
         return None
     return int(detail)
 
 
-def doubt_end_of(decision: Decision) -> DoubtEnd | None:
+def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     """Return how the decision resolves an in-doubt call while keeping its effect, or None if it does not."""
     if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
         return None
     if decision.outcome is Outcome.SUCCESS:
-        return None if finished_by(decision) is None else DoubtEnd.FINISHED
+        return None if parse_finished_by(decision) is None else DoubtResolution.FINISHED
     if decision.outcome is not Outcome.OK:
         return None
-    closing = closing_of(decision)
-    if not closing.effect_stays:
+    resolution = parse_resolution(decision)
+    if not resolution.is_effect_kept:
         return None
-    return DoubtEnd.KEPT_BY_FENCE if closing.by is Closer.FENCE else DoubtEnd.KEPT_BY_PERSON
+    return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.FENCE else DoubtResolution.KEPT_BY_PERSON

@@ -22,12 +22,12 @@ class AlertDelivery:
         return {"seq": self.seq, "lease_ms": self.lease_ms, "sent": self.is_sent}
 
 
-def _alert_delivery(fields: Fields) -> AlertDelivery:
+def _parse_alert_delivery(fields: Fields) -> AlertDelivery:
     return AlertDelivery(int(fields["seq"]), int(fields["lease_ms"]), fields["sent"])
 
 
-def alerts(call: CallRef) -> Ledger[AlertDelivery]:
-    return Ledger(f"alerts/{call}", _alert_delivery)
+def alert_ledger(call_ref: CallRef) -> Ledger[AlertDelivery]:
+    return Ledger(f"alerts/{call_ref}", _parse_alert_delivery)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +35,11 @@ class QueueJoined:
     """A call started waiting for the resource. The entry's number in the ledger is its ticket."""
 
     call_id: str
-    waiter: str
+    process_id: str
     """A random id of the waiting process."""
 
     def to_fields(self) -> dict[str, Any]:
-        return {"joins": self.call_id, "waiter": self.waiter}
+        return {"joins": self.call_id, "waiter": self.process_id}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +56,11 @@ class QueueLeft:
 QueueEntry = QueueJoined | QueueLeft
 
 
-def _queue_entry(fields: Fields) -> QueueEntry:
+def _parse_queue_entry(fields: Fields) -> QueueEntry:
     if "joins" in fields:
         return QueueJoined(str(fields["joins"]), fields["waiter"])
     return QueueLeft(int(fields["leaves"]), fields["had_turn"])
 
 
-def queue(resource: str) -> Ledger[QueueEntry]:
-    return Ledger(f"queue/{resource}", _queue_entry)
+def queue_ledger(resource: str) -> Ledger[QueueEntry]:
+    return Ledger(f"queue/{resource}", _parse_queue_entry)

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, NoFields
+from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Fields, Ledger
 
 
 class Holder(NamedTuple):
@@ -32,11 +32,11 @@ class Holder(NamedTuple):
 
 OPENER: Final = Holder("")
 
-_NO_REPETITION: Final = {"conversation": None, "outer": None}
+_LEGACY_REQUIRED_FIELDS: Final = {"conversation": None, "outer": None}
 
 
 @dataclass(frozen=True, slots=True)
-class Repetition:
+class RepeatRequest:
     """A request that reuses the call's key: its conversation label, and the tool or transaction that made it."""
 
     conversation: str | None
@@ -49,7 +49,7 @@ class Repetition:
 
 
 @dataclass(frozen=True, slots=True)
-class Release:
+class HoldRelease:
     """Drops a hold. `group` identifies the rollback, or the parent call being undone, that wrote the entry."""
 
     holder: Holder
@@ -57,54 +57,54 @@ class Release:
     is_last: bool
 
     def to_fields(self) -> dict[str, Any]:
-        fields = {**_NO_REPETITION, "release": self.holder, "group": self.group}
+        fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.group}
         if self.is_last:
             return {**fields, "withheld": True}
         return fields
 
 
 @dataclass(frozen=True, slots=True)
-class Override:
+class ForcedUndo:
     """An undo requested directly by call_id, which overrides all holds."""
 
     def to_fields(self) -> dict[str, Any]:
-        return {**_NO_REPETITION, "override": True, "withheld": True}
+        return {**_LEGACY_REQUIRED_FIELDS, "override": True, "withheld": True}
 
 
 @dataclass(frozen=True, slots=True)
-class EarlierMark:
+class LegacyWithheldMark:
     """Written by 0.3.0. Withholds the result but releases no hold, as only one nested call may have been undone."""
 
     def to_fields(self) -> dict[str, Any]:
         return {"withheld": True}
 
 
-HoldsEntry = Repetition | Release | Override | EarlierMark
+HoldsEntry = RepeatRequest | HoldRelease | ForcedUndo | LegacyWithheldMark
 
 
-def _entry(fields: Fields) -> HoldsEntry:
+def _parse_entry(fields: Fields) -> HoldsEntry:
     if "release" in fields:
-        return Release(Holder(*fields["release"]), fields["group"], "withheld" in fields)
+        return HoldRelease(Holder(*fields["release"]), fields["group"], "withheld" in fields)
     if "override" in fields:
-        return Override()
+        return ForcedUndo()
     if "withheld" in fields:
-        return EarlierMark()
+        return LegacyWithheldMark()
     if fields["outer"] is None:
-        return Repetition(fields["conversation"], None)
-    return Repetition(fields["conversation"], Holder(fields["outer"], fields.get("lineage")))
+        return RepeatRequest(fields["conversation"], None)
+    return RepeatRequest(fields["conversation"], Holder(fields["outer"], fields.get("lineage")))
 
 
-def ledger(call: CallRef) -> Ledger[HoldsEntry]:
+def ledger(call_ref: CallRef) -> Ledger[HoldsEntry]:
     """Return the ledger that stores the call's holds."""
-    return Ledger(f"shared/{call}", _entry, serves_open_work=True)
+    return Ledger(f"shared/{call_ref}", _parse_entry, is_needed_for_undo=True)
 
 
-def withheld(call: CallRef) -> Ledger[NoFields]:
+def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
     """Return an empty ledger used as a flag. It is closed before any entry withholds the result.
 
     While it is open, a repeat request can skip reading the holds, which may run to thousands of entries.
     """
-    return Ledger(f"withheld/{call}", NoFields.from_fields)
+    return Ledger(f"withheld/{call_ref}", EmptyEntry.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,69 +113,69 @@ class LastReleased:
 
     call_id: str
     tool: str
-    note: int | None
+    result_seq: int | None
 
     def to_fields(self) -> dict[str, Any]:
-        return {"call": self.call_id, "tool": self.tool, "note": self.note}
+        return {"call": self.call_id, "tool": self.tool, "note": self.result_seq}
 
 
-def last_released(group: str) -> Ledger[LastReleased]:
+def last_released_ledger(group: str) -> Ledger[LastReleased]:
     """Return the ledger in which a rollback finds shared calls still to undo once their last holder is undone."""
     return Ledger(f"last-released/{group}", lambda fields: LastReleased(fields["call"], fields["tool"], fields["note"]))
 
 
 @dataclass(slots=True)
-class Holds:
+class HoldState:
     holders: set[Holder] = field(default_factory=lambda: {OPENER})
     conversations: set[str] = field(default_factory=set)
     """Labels of the conversations that received the result by repeating the key."""
     was_shared: bool = False
     """Whether the call ever had a holder other than its opener."""
     is_withheld: bool = False
-    is_overridden: bool = False
-    last_release: Release | None = None
+    is_undo_forced: bool = False
+    last_release: HoldRelease | None = None
 
     @property
-    def has_ended(self) -> bool:
-        return self.is_overridden or self.last_release is not None
+    def should_undo(self) -> bool:
+        return self.is_undo_forced or self.last_release is not None
 
 
-def fold(entries: Iterable[HoldsEntry], outer: str | None) -> Holds:
+def fold(entries: Iterable[HoldsEntry], parent_id: str | None) -> HoldState:
     """Replay the ledger's entries. `parent_id` is the call_id of the call's parent, if it has one."""
-    holds = Holds()
+    state = HoldState()
     for entry in entries:
-        if holds.has_ended:
+        if state.should_undo:
             break
         match entry:
-            case Repetition() if not holds.is_withheld:
-                _repeat(holds, entry, outer)
-            case Release(is_last=False):
-                holds.holders.discard(entry.holder)
-            case Release():
-                holds.holders.discard(entry.holder)
-                holds.last_release = entry
-                holds.is_withheld = True
-            case Override():
-                holds.is_overridden = True
-                holds.is_withheld = True
-            case EarlierMark():
-                holds.is_withheld = True
-    return holds
+            case RepeatRequest() if not state.is_withheld:
+                _apply_repeat_request(state, entry, parent_id)
+            case HoldRelease(is_last=False):
+                state.holders.discard(entry.holder)
+            case HoldRelease():
+                state.holders.discard(entry.holder)
+                state.last_release = entry
+                state.is_withheld = True
+            case ForcedUndo():
+                state.is_undo_forced = True
+                state.is_withheld = True
+            case LegacyWithheldMark():
+                state.is_withheld = True
+    return state
 
 
-def _repeat(holds: Holds, repetition: Repetition, outer: str | None) -> None:
-    if repetition.conversation is not None:
-        holds.conversations.add(repetition.conversation)
-    if repetition.holder is None:
+def _apply_repeat_request(state: HoldState, request: RepeatRequest, parent_id: str | None) -> None:
+    if request.conversation is not None:
+        state.conversations.add(request.conversation)
+    if request.holder is None:
         return
-    if repetition.holder.call_id == outer and OPENER in holds.holders:
+    if request.holder.call_id == parent_id and OPENER in state.holders:
         return  # the opener repeats its own call
-    holds.holders.add(repetition.holder)
-    holds.was_shared = True
+    state.holders.add(request.holder)
+    state.was_shared = True
 
 
-def release(holds: Holds, holder: Holder, group: str) -> Release | None:
+def build_release(state: HoldState, holder: Holder, group: str) -> HoldRelease | None:
     """Return the entry that releases the hold, or None if there is nothing to release. Releasing is idempotent."""
-    if holds.has_ended or holder not in holds.holders:
+    if state.should_undo or holder not in state.holders:
         return None
-    return Release(holder, group, is_last=len(holds.holders) == 1)
+    return HoldRelease(holder, group, is_last=len(state.holders) == 1)

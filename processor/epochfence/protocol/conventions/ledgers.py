@@ -21,25 +21,25 @@ Fields = Mapping[str, Any]
 
 RESOURCE_PREFIX: Final = "resource/"
 KEY_PREFIX: Final = "key/"
-KEEP_WHILE_OPEN_MS: Final = 7 * 24 * 3600 * 1000
+OPEN_CALL_KEEP_MS: Final = 7 * 24 * 3600 * 1000
 """Extra retention for the ledgers of an open call, which may be waiting for an agent to come back.
 
 It cannot be shortened once the call ends, so a larger value would cost memory and delay archiving.
 """
-KEEP_WHILE_UNDONE_MS: Final = 30 * 24 * 3600 * 1000
+UNDO_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 """Extra retention, renewed during an undo or rollback, because an operator may take days to respond."""
-KEEP_CONVERSATION_MS: Final = 30 * 24 * 3600 * 1000
+CONVERSATION_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 """Extra retention for an idle conversation, so that a rollback can still list its calls."""
 NOTHING_TO_UNDO: Final = 0
 """Stored instead of a result's `seq` for a call that leaves no effect once it is closed."""
 
 
-class Writable(Protocol):
+class SerializableEntry(Protocol):
     def to_fields(self) -> dict[str, Any]:
         """Return the JSON object to store."""
 
 
-EntryType = TypeVar("EntryType", bound=Writable)
+EntryType = TypeVar("EntryType", bound=SerializableEntry)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +48,9 @@ class Ledger(Generic[EntryType]):
 
     name: str
     _from_fields: Callable[[Fields], EntryType]
-    serves_open_work: bool = False
+    is_needed_for_undo: bool = False
     """If true, each append extends retention by OPEN_CALL_KEEP_MS."""
-    rests_ms: int = 0
+    min_keep_ms: int = 0
     """The minimum `keep_ms` of an append, on logs with time-based retention."""
 
     def parse(self, fields: Fields) -> EntryType | None:
@@ -75,7 +75,7 @@ class CallRef(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class NoFields:
+class EmptyEntry:
     """The entry type of a ledger that is used only as a flag (open or closed)."""
 
     def to_fields(self) -> dict[str, Any]:
@@ -86,7 +86,7 @@ class NoFields:
         return cls()
 
 
-def as_label(text: str) -> str:
+def to_label(text: str) -> str:
     """Fit the text into a label, truncating it and appending its hash if it is too long."""
     encoded = text.encode()
     if len(encoded) <= MAX_LABEL_BYTES:
@@ -95,11 +95,11 @@ def as_label(text: str) -> str:
     return f"{encoded[: MAX_LABEL_BYTES - 65].decode(errors='ignore')}#{sha256(encoded).hexdigest()}"
 
 
-def _present(**fields: Any) -> dict[str, Any]:
+def _drop_none(**fields: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _optional_ref(stored: Any) -> CallRef | None:
+def _parse_optional_ref(stored: Any) -> CallRef | None:
     return None if stored is None else CallRef(*stored)
 
 
@@ -113,13 +113,13 @@ class CallRequested:
     call_id: str
     tool: str
     agent: str
-    outer: str | None = None
+    parent_id: str | None = None
     step: str | None = None
     first_run: str | None = None
     """The call_id of the call's first run, if this is a later run."""
-    note: Fields = field(default_factory=dict)
+    metadata: Fields = field(default_factory=dict)
     """Extra fields from a framework adapter or the MCP proxy."""
-    target: str | None = None
+    request_digest: str | None = None
     """Identifies duplicate requests. Set for calls that use finishing (forward recovery) and have no key."""
 
     @property
@@ -128,12 +128,16 @@ class CallRequested:
         return self.first_run or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
-        named = _present(call=self.call_id, tool=self.tool, outer=self.outer, agent=self.agent)
-        return {**named, **self.note, **_present(step=self.step, first=self.first_run, target=self.target)}
+        call_fields = _drop_none(call=self.call_id, tool=self.tool, outer=self.parent_id, agent=self.agent)
+        return {
+            **call_fields,
+            **self.metadata,
+            **_drop_none(step=self.step, first=self.first_run, target=self.request_digest),
+        }
 
 
 @dataclass(frozen=True, slots=True)
-class CallTakenBack:
+class CallRolledBack:
     """A successful call is being rolled back. Written before the undo, so that the model is always notified."""
 
     call_id: str
@@ -145,7 +149,7 @@ class CallTakenBack:
 
 
 @dataclass(frozen=True, slots=True)
-class CallWaits:
+class CallWaiting:
     """A call is waiting to send its ToolCall. A later rollback prevents it from starting."""
 
     tool: str
@@ -156,7 +160,7 @@ class CallWaits:
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackBegun:
+class RollbackStarted:
     """A rollback started. It covers only calls recorded before this entry."""
 
     call_id: str
@@ -165,39 +169,45 @@ class RollbackBegun:
     """Whether it also ends the conversation's current exclusive run."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(rollback=self.call_id, agent=self.agent, supersedes=self.supersedes or None)
+        return _drop_none(rollback=self.call_id, agent=self.agent, supersedes=self.supersedes or None)
 
 
 @dataclass(frozen=True, slots=True)
-class CallAwaited:
+class CallUnreported:
     """The caller stopped waiting before the call ended. The outcome must be reported in a later turn."""
 
     call_id: str
     tool: str
     agent: str
-    outer: str | None = None
-    note: Fields = field(default_factory=dict)
-    expects_person: bool = False
+    parent_id: str | None = None
+    metadata: Fields = field(default_factory=dict)
+    expects_escalation: bool = False
     """Whether the caller was told that the call was, or may be, escalated."""
     expects_undo: bool = False
     """Whether the caller was told that the call was not done. A successful undo then needs no report."""
 
     def to_fields(self) -> dict[str, Any]:
-        own = _present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)
-        return {**self.note, **own, **_present(person=self.expects_person or None, not_done=self.expects_undo or None)}
+        call_fields = _drop_none(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.parent_id)
+        return {
+            **self.metadata,
+            **call_fields,
+            **_drop_none(person=self.expects_escalation or None, not_done=self.expects_undo or None),
+        }
 
 
 @dataclass(frozen=True, slots=True)
-class CallTold:
+class CallReported:
     """The outcome of a `CallUnreported` call was delivered to the conversation."""
 
     call_id: str
     agent: str
-    note: Fields | None
+    metadata: Fields | None
     """Metadata of the repeat request that received the outcome, or None if a later turn reported it."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(told=self.call_id, agent=self.agent, request=None if self.note is None else dict(self.note))
+        return _drop_none(
+            told=self.call_id, agent=self.agent, request=None if self.metadata is None else dict(self.metadata)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,75 +216,81 @@ class TurnMark:
 
     turn: str
     agent: str
-    after: str | None = None
+    previous_turn: str | None = None
     """The newest turn that the application had stored."""
     is_declared: bool = False
     """Whether the application supplied the ids. If not, `turn` is the framework's and `previous_turn` is unknown."""
     is_end: bool = False
     bookmark: str | None = None
     """On end marks: how much of this ledger the last model request had seen."""
-    adopts: tuple[str, ...] = ()
+    adopted_call_ids: tuple[str, ...] = ()
     """Calls from an earlier attempt without turn ids that were shown to the model as part of this turn."""
-    run: str | None = None
+    run_id: str | None = None
     """The id of the exclusive run that begins here."""
 
     def to_fields(self) -> dict[str, Any]:
-        facts = _present(agent=self.agent, after=self.after, declared=self.is_declared or None, bookmark=self.bookmark)
-        facts |= _present(adopts=self.adopts or None, run=self.run)
-        return {"ends" if self.is_end else "begins": self.turn, **facts}
+        fields = _drop_none(
+            agent=self.agent, after=self.previous_turn, declared=self.is_declared or None, bookmark=self.bookmark
+        )
+        fields |= _drop_none(adopts=self.adopted_call_ids or None, run=self.run_id)
+        return {"ends" if self.is_end else "begins": self.turn, **fields}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         return cls(
             turn=fields.get("ends") or fields["begins"],
             agent=fields["agent"],
-            after=fields.get("after"),
+            previous_turn=fields.get("after"),
             is_declared=fields.get("declared", False),
             is_end="ends" in fields,
             bookmark=fields.get("bookmark"),
-            adopts=tuple(fields.get("adopts", ())),
-            run=fields.get("run"),
+            adopted_call_ids=tuple(fields.get("adopts", ())),
+            run_id=fields.get("run"),
         )
 
 
-ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold | TurnMark
+ConversationEntry = (
+    CallRequested | CallRolledBack | CallWaiting | RollbackStarted | CallUnreported | CallReported | TurnMark
+)
 
-_FIELDS_OF_A_REQUEST = frozenset(
+_RESERVED_FIELDS = frozenset(
     {"call", "tool", "agent", "outer", "step", "first", "target", "awaited", "person", "not_done"}
 )
 
 
-def _conversation_entry(fields: Fields) -> ConversationEntry:
+def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     agent = fields["agent"]
-    outer = fields.get("outer")
-    note = {name: value for name, value in fields.items() if name not in _FIELDS_OF_A_REQUEST}
+    parent_id = fields.get("outer")
+    metadata = {name: value for name, value in fields.items() if name not in _RESERVED_FIELDS}
     if "call" in fields:
-        step, first_run, target = fields.get("step"), fields.get("first"), fields.get("target")
-        return CallRequested(fields["call"], fields["tool"], agent, outer, step, first_run, note, target)
+        step, first_run, request_digest = fields.get("step"), fields.get("first"), fields.get("target")
+        return CallRequested(
+            fields["call"], fields["tool"], agent, parent_id, step, first_run, metadata, request_digest
+        )
     if "awaited" in fields:
         expectations = fields.get("person", False), fields.get("not_done", False)
-        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note, *expectations)
+        return CallUnreported(fields["awaited"], fields["tool"], agent, parent_id, metadata, *expectations)
     if "told" in fields:
-        return CallTold(fields["told"], agent, fields.get("request"))
+        return CallReported(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
-        return CallTakenBack(fields["taken_back"], fields["tool"], agent)
+        return CallRolledBack(fields["taken_back"], fields["tool"], agent)
     if "waits" in fields:
-        return CallWaits(fields["waits"], agent)
+        return CallWaiting(fields["waits"], agent)
     if "rollback" in fields:
-        return RollbackBegun(fields["rollback"], agent, fields.get("supersedes", False))
+        return RollbackStarted(fields["rollback"], agent, fields.get("supersedes", False))
     return TurnMark.from_fields(fields)
 
 
 def conversation(name: str) -> Ledger[ConversationEntry]:
     """Return the ledger of a conversation's calls, rollbacks and turns. Accepts its name or its label."""
-    return Ledger(f"conversation/{as_label(name)}", _conversation_entry, rests_ms=KEEP_CONVERSATION_MS)
+    return Ledger(f"conversation/{to_label(name)}", _parse_conversation_entry, min_keep_ms=CONVERSATION_KEEP_MS)
 
 
 # ---- Turn receipts ---------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class TurnReceipt:
     """The fingerprint of a completed turn, used to recognise it when the application supplies no turn ids.
 
     All fields except the bookmarks (positions in the conversation ledger) are digests.
@@ -288,7 +304,7 @@ class Receipt:
     """The user messages answered before this turn."""
     bookmark: str | None
     """The position seen by the turn's last model request."""
-    end: str | None = None
+    end_bookmark: str | None = None
     """The position at the end of the turn, which may include a call that the model never saw."""
     reply: str = ""
     """The model's final text."""
@@ -302,12 +318,12 @@ class Receipt:
     """The framework's id for the user message."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(
+        return _drop_none(
             turn=self.turn,
             text=self.text,
             base=self.base,
             bookmark=self.bookmark,
-            end=self.end,
+            end=self.end_bookmark,
             reply=self.reply or None,
             tool_call=self.tool_call or None,
             base_reply=self.base_reply or None,
@@ -331,61 +347,61 @@ class Receipt:
         )
 
 
-def receipts(agent: str, name: str) -> Ledger[Receipt]:
-    return Ledger(f"receipts/{agent}{as_label(name)}", Receipt.from_fields)
+def receipts(agent: str, conversation_id: str) -> Ledger[TurnReceipt]:
+    return Ledger(f"receipts/{agent}{to_label(conversation_id)}", TurnReceipt.from_fields)
 
 
 # ---- History additions -----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Addition:
+class HistoryAddition:
     """Items that an adapter appended to a model request, but that the framework's history cannot store."""
 
-    after: str
+    history_digest: str
     items: list[Any]
     replaces: bool = False
     """Whether this supersedes earlier additions with the same `history_digest`."""
 
     def to_fields(self) -> dict[str, Any]:
-        return {"after": self.after, "items": self.items, **_present(replaces=self.replaces or None)}
+        return {"after": self.history_digest, "items": self.items, **_drop_none(replaces=self.replaces or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         return cls(fields["after"], list(fields["items"]), fields.get("replaces", False))
 
 
-def added(agent: str, name: str) -> Ledger[Addition]:
-    return Ledger(f"added/{agent}{as_label(name)}", Addition.from_fields)
+def history_additions(agent: str, conversation_id: str) -> Ledger[HistoryAddition]:
+    return Ledger(f"added/{agent}{to_label(conversation_id)}", HistoryAddition.from_fields)
 
 
 # ---- Nested calls ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class InnerCallEntry:
+class NestedCallEntry:
     """A call was requested inside a parent call. When it ends, a second entry adds `result_seq`."""
 
     call_id: str
     tool: str
-    outer: str
-    note: int | None = None
+    parent_id: str
+    result_seq: int | None = None
     """The `seq` of the decision with the result, or NOTHING_TO_UNDO. Locates the call after its record expires."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(call=self.call_id, tool=self.tool, outer=self.outer, note=self.note)
+        return _drop_none(call=self.call_id, tool=self.tool, outer=self.parent_id, note=self.result_seq)
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         return cls(fields["call"], fields["tool"], fields["outer"], fields.get("note"))
 
 
-def inner(lineage: str) -> Ledger[InnerCallEntry]:
+def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
     """Return the ledger of a call's nested calls, which its undo closes.
 
     `lineage` is the parent's `~lineage` label if it has one, and otherwise its `CallRef` as a string.
     """
-    return Ledger(f"inner/{as_label(lineage)}", InnerCallEntry.from_fields, serves_open_work=True)
+    return Ledger(f"inner/{to_label(lineage)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
 
 
 # ---- Resource claims -------------------------------------------------------------------------------------------------
@@ -395,17 +411,19 @@ def inner(lineage: str) -> Ledger[InnerCallEntry]:
 class ClaimPosition:
     """A call's position in the chain of claims (locks) on one resource."""
 
-    below: CallRef | None
+    previous: CallRef | None
     """The newest earlier claimant whose effect may still exist."""
-    under: tuple[CallRef, ...] = ()
+    ancestors: tuple[CallRef, ...] = ()
     """Enclosing calls that also claimed the resource."""
 
     def to_fields(self) -> dict[str, Any]:
-        return {"below": self.below, **_present(under=self.under or None)}
+        return {"below": self.previous, **_drop_none(under=self.ancestors or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        return cls(_optional_ref(fields["below"]), tuple(CallRef(*outer) for outer in fields.get("under", ())))
+        return cls(
+            _parse_optional_ref(fields["below"]), tuple(CallRef(*ancestor) for ancestor in fields.get("under", ()))
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,18 +437,18 @@ class Claim:
     """For a call without an undo: how long it may hold the resource after being escalated."""
 
     def to_fields(self) -> dict[str, Any]:
-        claimants = _present(call=self.call, undoes=self.undoes)
-        return {**claimants, **self.position.to_fields(), **_present(free_after_ms=self.free_after_ms)}
+        claimants = _drop_none(call=self.call, undoes=self.undoes)
+        return {**claimants, **self.position.to_fields(), **_drop_none(free_after_ms=self.free_after_ms)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        undoes = _optional_ref(fields.get("undoes"))
+        undoes = _parse_optional_ref(fields.get("undoes"))
         return cls(CallRef(*fields["call"]), ClaimPosition.from_fields(fields), undoes, fields.get("free_after_ms"))
 
 
-def resource(name: str) -> Ledger[Claim]:
+def resource_claims(name: str) -> Ledger[Claim]:
     """Return the ledger of a resource's claims. Append with an expected count."""
-    return Ledger(RESOURCE_PREFIX + name, Claim.from_fields, serves_open_work=True)
+    return Ledger(RESOURCE_PREFIX + name, Claim.from_fields, is_needed_for_undo=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -453,9 +471,9 @@ class StartEntry:
         return cls(claims, None if before is None else before.encode())
 
 
-def start(call: CallRef) -> Ledger[StartEntry]:
+def tool_start(call_ref: CallRef) -> Ledger[StartEntry]:
     """Return the ledger for a call's `StartEntry`. The undo closes it to prevent a late start."""
-    return Ledger(f"start/{call}", StartEntry.from_fields, serves_open_work=True)
+    return Ledger(f"start/{call_ref}", StartEntry.from_fields, is_needed_for_undo=True)
 
 
 # ---- Undo leases -----------------------------------------------------------------------------------------------------
@@ -467,71 +485,71 @@ class UndoLeaseEntry:
 
     key: str = ""
     """The compensation's idempotency key. A late result changes it, which resets `completed_stage`."""
-    done: int = 0
+    completed_stage: int = 0
     doubt_until_ms: int = 0
     """A failed attempt may still take effect until this time."""
-    runs_until_ms: int = 0
+    lease_until_ms: int = 0
     """0 if no process is running the undo."""
-    refused: str | None = None
+    refusal_reason: str | None = None
     """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
     """The epoch of the refused compensation. None in entries from 0.3.0."""
-    failed_try: int = 0
+    failed_attempt_seq: int = 0
     """If the attempt failed: the `seq` of the dispatch or earlier failure that triggered it."""
-    failed_ms: int = 0
+    failed_at_ms: int = 0
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(
+        return _drop_none(
             key=self.key,
-            done=self.done,
+            done=self.completed_stage,
             doubt_until_ms=self.doubt_until_ms,
-            runs_until_ms=self.runs_until_ms or None,
-            refused=self.refused,
+            runs_until_ms=self.lease_until_ms or None,
+            refused=self.refusal_reason,
             refused_epoch=self.refused_epoch,
-            failed_try=self.failed_try or None,
-            failed_ms=self.failed_ms or None,
+            failed_try=self.failed_attempt_seq or None,
+            failed_ms=self.failed_at_ms or None,
         )
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
         return cls(
             key=fields.get("key", ""),
-            done=fields.get("done", 0),
+            completed_stage=fields.get("done", 0),
             doubt_until_ms=fields.get("doubt_until_ms", 0),
-            runs_until_ms=fields.get("runs_until_ms", 0),
-            refused=fields.get("refused"),
+            lease_until_ms=fields.get("runs_until_ms", 0),
+            refusal_reason=fields.get("refused"),
             refused_epoch=fields.get("refused_epoch"),
-            failed_try=fields.get("failed_try", 0),
-            failed_ms=fields.get("failed_ms", 0),
+            failed_attempt_seq=fields.get("failed_try", 0),
+            failed_at_ms=fields.get("failed_ms", 0),
         )
 
 
-def undos(compensated: CallRef) -> Ledger[UndoLeaseEntry]:
+def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:
     """Return the ledger of the leases to undo a call. Append with an expected count."""
-    return Ledger(f"undos/{compensated}", UndoLeaseEntry.from_fields)
+    return Ledger(f"undos/{call_ref}", UndoLeaseEntry.from_fields)
 
 
 # ---- Rollbacks -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class RollbackIndexEntry:
     """Maps call_ids to the `seq` of their result decision, or to NOTHING_TO_UNDO. Later entries win."""
 
-    notes: Mapping[str, int]
+    result_seqs: Mapping[str, int]
 
     def to_fields(self) -> dict[str, Any]:
-        return {"notes": self.notes}
+        return {"notes": self.result_seqs}
 
 
-def reach(group: str) -> Ledger[Reach]:
+def rollback_index(group: str) -> Ledger[RollbackIndexEntry]:
     """Return the ledger that lets `group` (a rollback, or a parent's undo) find calls that expire while it runs."""
-    return Ledger(f"reach/{group}", lambda fields: Reach(dict(fields["notes"])))
+    return Ledger(f"reach/{group}", lambda fields: RollbackIndexEntry(dict(fields["notes"])))
 
 
-def undo_opened(success: CallRef) -> Ledger[NoFields]:
+def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
     """Return a flag ledger that is closed once a successful call's undo has opened. It outlives the undo call."""
-    return Ledger(f"undo-opened/{success}", NoFields.from_fields)
+    return Ledger(f"undo-opened/{call_ref}", EmptyEntry.from_fields)
 
 
 # ---- Deduplication and heartbeats ------------------------------------------------------------------------------------
@@ -547,7 +565,7 @@ class NewestRun:
         return {"run": self.number}
 
 
-def key(first_id: str) -> Ledger[NewestRun]:
+def key_runs(first_id: str) -> Ledger[NewestRun]:
     """Return the ledger of a key's runs. `first_id` is the call_id of the first run."""
     return Ledger(KEY_PREFIX + first_id, lambda fields: NewestRun(int(fields["run"])))
 
@@ -560,11 +578,11 @@ class KeyUse:
     inherited_key: str | None = None
     """The idempotency key of an earlier run that may have had the effect. This run reuses it."""
 
-    def is_other_than(self, call: CallRef) -> bool:
-        return self.inherited_key is not None or self.incarnation not in (None, call.incarnation)
+    def is_used_by_other_call(self, call_ref: CallRef) -> bool:
+        return self.inherited_key is not None or self.incarnation not in (None, call_ref.incarnation)
 
     def to_fields(self) -> dict[str, Any]:
-        return {"incarnation": self.incarnation, **_present(key=self.inherited_key)}
+        return {"incarnation": self.incarnation, **_drop_none(key=self.inherited_key)}
 
 
 def key_use(call_id: str) -> Ledger[KeyUse]:
@@ -582,7 +600,7 @@ class EqualCall:
         return {"call": self.call_id}
 
 
-def equal(scope: str, digest: bytes) -> Ledger[EqualCall]:
+def equal_calls(scope: str, digest: bytes) -> Ledger[EqualCall]:
     """Return the ledger shared by calls with the same tool or MCP server (`scope`) and argument digest."""
     return Ledger(f"equal/{digest.hex()}/{scope}", lambda fields: EqualCall(fields["call"]))
 
@@ -595,8 +613,8 @@ class Heartbeat:
     """Total time spent waiting for undos of nested calls, which extends the deadline."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _present(paused_ms=self.paused_ms or None)
+        return _drop_none(paused_ms=self.paused_ms or None)
 
 
-def heartbeats(call: CallRef) -> Ledger[Heartbeat]:
-    return Ledger(f"heartbeats/{call}", lambda fields: Heartbeat(int(fields.get("paused_ms", 0))))
+def heartbeats(call_ref: CallRef) -> Ledger[Heartbeat]:
+    return Ledger(f"heartbeats/{call_ref}", lambda fields: Heartbeat(int(fields.get("paused_ms", 0))))

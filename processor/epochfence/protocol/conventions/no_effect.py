@@ -5,16 +5,16 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 NOT_STARTED_PAYLOAD = b'{"not_started":true}'
-ASKS = "asks"
+ASKS_FIELD = "asks"
 """Set if the tool stopped to ask for input. Its next run reuses the nested calls made so far."""
-SAME_AS = "same_as"
+SAME_AS_FIELD = "same_as"
 """Holds the id of an earlier identical call. This call only waited for that call's result."""
 
 
 class NoEffectKind(Enum):
     NOT_STARTED = auto()
-    ASKED = auto()
-    SAME_AS = auto()
+    INPUT_REQUIRED = auto()
+    DUPLICATE = auto()
     REFUSED = auto()
 
 
@@ -29,20 +29,20 @@ class NoEffectReason(NamedTuple):
     text: str = ""
 
 
-def no_effect_reason(payload: bytes | None) -> NoEffectReason:
+def parse_no_effect_reason(payload: bytes | None) -> NoEffectReason:
     """Parse a FAILURE payload. Never raises, since other clients may write arbitrary bytes."""
     text = (payload or b"").decode(errors="replace")
     try:
-        members = json.loads(text)
+        fields = json.loads(text)
     except (ValueError, RecursionError):
-        members = None
-    match members:
+        fields = None
+    match fields:
         case {"not_started": _}:
             return NoEffectReason(NoEffectKind.NOT_STARTED)
         case {"asks": _}:
-            return NoEffectReason(NoEffectKind.ASKED)
+            return NoEffectReason(NoEffectKind.INPUT_REQUIRED)
         case {"same_as": str(call_id)}:
-            return NoEffectReason(NoEffectKind.SAME_AS, call_id)
+            return NoEffectReason(NoEffectKind.DUPLICATE, call_id)
         case {"error": error, "message": message}:
             return NoEffectReason(NoEffectKind.REFUSED, ": ".join(filter(None, (str(error), str(message)))))
     return NoEffectReason(NoEffectKind.REFUSED, text)

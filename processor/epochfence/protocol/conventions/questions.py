@@ -11,5 +11,5 @@ from epochfence.protocol.vocabulary import Cause
 NO_INCARNATION = -1
 
 
-def question_event(event_id: str, call_id: str, source: str, now_ms: int) -> Timeout:
+def build_state_query_event(event_id: str, call_id: str, source: str, now_ms: int) -> Timeout:
     return Timeout(event_id, call_id, 1, NO_INCARNATION, Cause.OPERATOR, source, now_ms)

@@ -12,70 +12,83 @@ from urllib.parse import unquote
 
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 
-CONVERSATION, OUTER, UNDOES = "conversation", "outer", "undoes"
-CLAIMS, KEY, KEY_RUN, LINEAGE = "~claims", "~key", "~key run", "~lineage"
+CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL = "conversation", "outer", "undoes"
+CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL = "~claims", "~key", "~key run", "~lineage"
 """The number of claimed resources, the id of a key's first run, the run number, and the nested-call ledger to reuse."""
-ORDER = "~order"
+ORDER_LABEL = "~order"
 """On undo calls: a serialized `Order`, which `audit verify` checks."""
-FINISH = "~finish"
+FINISH_LABEL = "~finish"
 """Marks a call that is completed rather than undone if its outcome is unknown. Holds a `FinishLabel`."""
-SUCCESS = "~success"
+SUCCESS_LABEL = "~success"
 """On undo calls: the `seq` of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
-OWN_LABELS = frozenset(
-    {ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, FINISH, SUCCESS, TRACE_ID, SPAN_ID}
+RESERVED_LABELS = frozenset(
+    {
+        ORDER_LABEL,
+        CONVERSATION_LABEL,
+        PARENT_LABEL,
+        UNDOES_LABEL,
+        CLAIMS_LABEL,
+        KEY_LABEL,
+        KEY_RUN_LABEL,
+        LINEAGE_LABEL,
+        FINISH_LABEL,
+        SUCCESS_LABEL,
+        TRACE_ID,
+        SPAN_ID,
+    }
 )
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """Names of the built-in tools, which are also the prefixes of their call_ids."""
 UNDO_PREFIX, LONG_UNDO_PREFIX = "undo/", "undo-sha256/"
-_INSIDE = "inside"
+_NESTED_TOOL_CALL_ID = "inside"
 
 
-def undo_id(call_id: str) -> str:
+def to_undo_id(call_id: str) -> str:
     """Return the id of the call that rolls back `call_id`, hashed if it would be too long."""
-    plain = (UNDO_PREFIX + call_id).encode()
-    return plain.decode() if len(plain) <= MAX_CALL_ID_BYTES else LONG_UNDO_PREFIX + sha256(plain).hexdigest()
+    encoded = (UNDO_PREFIX + call_id).encode()
+    return encoded.decode() if len(encoded) <= MAX_CALL_ID_BYTES else LONG_UNDO_PREFIX + sha256(encoded).hexdigest()
 
 
 def is_undo(call_id: str) -> bool:
     return call_id.startswith((UNDO_PREFIX, LONG_UNDO_PREFIX))
 
 
-def block_of(call_id: str, tool: str) -> str | None:
+def get_block_kind(call_id: str, tool: str) -> str | None:
     """Return TRANSACTION or ROLLBACK for these built-in calls, which group other calls, and otherwise None."""
     kind = call_id.partition("/")[0].removesuffix("-sha256")
     return kind if kind in (TRANSACTION, ROLLBACK) and tool.rpartition("/")[2] == kind else None
 
 
-def undone_by(call_id: str, labels: Mapping[str, str]) -> str | None:
+def get_undo_target(call_id: str, labels: Mapping[str, str]) -> str | None:
     """Return the id of the call that this call undoes, or None."""
     if call_id.startswith(UNDO_PREFIX):
         return call_id.removeprefix(UNDO_PREFIX)
-    return labels.get(UNDOES) if is_undo(call_id) else None
+    return labels.get(UNDOES_LABEL) if is_undo(call_id) else None
 
 
-def success_seq_of(labels: Mapping[str, str]) -> int | None:
+def parse_success_seq(labels: Mapping[str, str]) -> int | None:
     """Parse an undo call's `~success` label, which 0.3.0 did not write."""
-    text = labels.get(SUCCESS, "")
+    text = labels.get(SUCCESS_LABEL, "")
     return int(text) if text.isdecimal() else None
 
 
-def conversation_of(call_id: str, labels: Mapping[str, str]) -> str | None:
+def get_conversation(call_id: str, labels: Mapping[str, str]) -> str | None:
     """Return the conversation label, falling back to the scope in the id of the outermost call."""
-    if CONVERSATION in labels:
-        return labels[CONVERSATION]
+    if CONVERSATION_LABEL in labels:
+        return labels[CONVERSATION_LABEL]
     call_id = call_id.removeprefix(UNDO_PREFIX)
-    while (outer := outer_of(call_id, {})) is not None:
-        call_id = outer
-    step = _step_of(call_id)
+    while (parent_id := get_parent_id(call_id, {})) is not None:
+        call_id = parent_id
+    step = _parse_step_id(call_id)
     return None if step is None else step.scope
 
 
-def outer_of(call_id: str, labels: Mapping[str, str]) -> str | None:
-    if OUTER in labels:
-        return labels[OUTER]
-    step = _step_of(call_id)
-    if step is None or step.tool_call_id != _INSIDE:
+def get_parent_id(call_id: str, labels: Mapping[str, str]) -> str | None:
+    if PARENT_LABEL in labels:
+        return labels[PARENT_LABEL]
+    step = _parse_step_id(call_id)
+    if step is None or step.tool_call_id != _NESTED_TOOL_CALL_ID:
         return None
     return step.scope
 
@@ -89,11 +102,11 @@ class _StepId(NamedTuple):
     ordinal: str
 
 
-def _step_of(call_id: str) -> _StepId | None:
+def _parse_step_id(call_id: str) -> _StepId | None:
     """Parse a step id, or return None for other ids. A rerun (`key/again/<first id>/...`) parses as its first run."""
     kind, *parts = map(unquote, call_id.split("/"))
     if kind == "key" and len(parts) == 3 and parts[0] == "again":
-        return _step_of(parts[1])
+        return _parse_step_id(parts[1])
     return _StepId(*parts) if kind == "step" and len(parts) == 4 else None
 
 
@@ -111,6 +124,6 @@ class Order(NamedTuple):
         return f"{self.incarnation} {self.entry} {self.group}"
 
 
-def order_of(labels: Mapping[str, str]) -> Order | None:
-    match = re.fullmatch("([0-9]{1,19}) ([0-9]{1,19}) (.*)", labels.get(ORDER, ""))
+def parse_undo_order(labels: Mapping[str, str]) -> Order | None:
+    match = re.fullmatch("([0-9]{1,19}) ([0-9]{1,19}) (.*)", labels.get(ORDER_LABEL, ""))
     return None if match is None else Order(int(match[1]), int(match[2]), match[3])

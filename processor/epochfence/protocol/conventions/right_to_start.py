@@ -16,11 +16,11 @@ import re
 from collections.abc import Sequence
 from typing import Protocol
 
-HOLD_MAX_MS = 2_000
+MAX_START_WINDOW_MS = 2_000
 """A planner waits at least twice the length of its start window for the decision."""
-ASKING_WHY = "run"
+START_CLAIM_CODE = "run"
 """The event id prefix of a claim. Claims have no window, because brokers' clocks may differ."""
-_OPENING = re.compile(r"run within ([0-9]{1,9}) ms/.*")
+_START_WINDOW_PATTERN = re.compile(r"run within ([0-9]{1,9}) ms/.*")
 
 
 class DecidedEvent(Protocol):
@@ -29,22 +29,22 @@ class DecidedEvent(Protocol):
         """The id that its sender chose."""
 
     @property
-    def waited_ms(self) -> int:
+    def decision_latency_ms(self) -> int:
         """The time between the event and its decision, by broker timestamps."""
 
 
-def opening_why(answer_timeout_ms: int) -> str:
+def format_start_window(response_timeout_ms: int) -> str:
     """Return the event id prefix for a ToolCall whose sender waits `response_timeout_ms` for the decision."""
-    return f"run within {min(HOLD_MAX_MS, answer_timeout_ms // 2)} ms"
+    return f"run within {min(MAX_START_WINDOW_MS, response_timeout_ms // 2)} ms"
 
 
-def holder(facts: Sequence[DecidedEvent]) -> str | None:
+def find_winning_event_id(events: Sequence[DecidedEvent]) -> str | None:
     """Return the id of the event whose sender may start epoch 1, or None if there is no winner yet.
 
     `events` must be all of the call's decided events, in order.
     """
-    opening = facts[0]
-    within = _OPENING.fullmatch(opening.event_id)
-    if within is None or opening.waited_ms <= int(within[1]):
-        return opening.event_id
-    return next((event.event_id for event in facts if event.event_id.startswith(f"{ASKING_WHY}/")), None)
+    open_event = events[0]
+    window_match = _START_WINDOW_PATTERN.fullmatch(open_event.event_id)
+    if window_match is None or open_event.decision_latency_ms <= int(window_match[1]):
+        return open_event.event_id
+    return next((event.event_id for event in events if event.event_id.startswith(f"{START_CLAIM_CODE}/")), None)

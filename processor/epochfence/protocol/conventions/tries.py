@@ -10,66 +10,66 @@ from typing import Any, Self
 
 from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoLeaseEntry
 
-FIRST_LEASE = -1
+IMPLICIT_FIRST_LEASE = -1
 """A `lease_until_ms` that leaves the first attempt's default lease in force, if the writer lacks the timeout."""
 
-BARS_OLDER_REPLICAS = UndoLeaseEntry(runs_until_ms=2**62)
+LEGACY_UNDO_BARRIER = UndoLeaseEntry(lease_until_ms=2**62)
 """A lease that never expires, written as the call's first undo lease before any attempt is recorded.
 
 Version 0.3.0 would undo a call that is still being retried, but it never does so while another process has the lease.
 """
 
 
-class Ending(StrEnum):
+class AttemptOutcome(StrEnum):
     """How retrying ended. No attempt starts once this is set."""
 
     KEPT = "kept"
     """A result arrived after the call was fenced, and its effect is kept."""
-    ABSENT = "absent"
+    NO_EFFECT = "absent"
     """No attempt had an effect, and none still can."""
     DROPPED = "dropped"
     """The outcome could not be determined. The call is undone or escalated."""
-    TAKEN_BACK = "taken back"
+    ROLLED_BACK = "taken back"
     """The effect is no longer wanted. The call is undone or escalated."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tries:
+class Attempts:
     """A call's retry state. Times use the log's clock."""
 
-    begun: int = 1
-    runs_until_ms: int = 0
+    started_count: int = 1
+    lease_until_ms: int = 0
     """When the running attempt's lease expires unless renewed, or 0 if no attempt is running."""
     lands_until_ms: int = 0
     """An attempt that has ended or lost its lease may still take effect at the backend until this time."""
-    ending: Ending | None = None
-    answer_seq: int | None = None
+    outcome: AttemptOutcome | None = None
+    result_seq: int | None = None
     """For KEPT: the `seq` of the decision whose dispatch carries the result."""
     retry_after_ms: int = 0
     """The earliest time for the next attempt, as requested by the backend."""
 
     def to_fields(self) -> dict[str, Any]:
         return {
-            "begun": self.begun,
-            "runs_until_ms": self.runs_until_ms,
+            "begun": self.started_count,
+            "runs_until_ms": self.lease_until_ms,
             "lands_until_ms": self.lands_until_ms,
-            "ending": self.ending,
-            "answer_seq": self.answer_seq,
+            "ending": self.outcome,
+            "answer_seq": self.result_seq,
             **({"retry_after_ms": self.retry_after_ms} if self.retry_after_ms else {}),
         }
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        ending = None if fields["ending"] is None else Ending(fields["ending"])
+        outcome = None if fields["ending"] is None else AttemptOutcome(fields["ending"])
         return cls(
             fields["begun"],
             fields["runs_until_ms"],
             fields["lands_until_ms"],
-            ending,
+            outcome,
             fields["answer_seq"],
             fields.get("retry_after_ms", 0),
         )
 
 
-def tries(call: CallRef) -> Ledger[Tries]:
-    return Ledger(f"tries/{call}", Tries.from_fields)
+def attempts_ledger(call_ref: CallRef) -> Ledger[Attempts]:
+    return Ledger(f"tries/{call_ref}", Attempts.from_fields)

@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.protocol.conventions import fleet, ledgers
 
-ALERTS, QUEUE = fleet.alerts(ledgers.CallRef("7", 3)), fleet.queue("seat")
+ALERTS, QUEUE = fleet.alert_ledger(ledgers.CallRef("7", 3)), fleet.queue_ledger("seat")
 RECEIPTS = ledgers.receipts("shop/", "chat")
 
 
@@ -18,10 +18,10 @@ def test_the_names_never_change():
         (ALERTS, fleet.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
         (QUEUE, fleet.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
         (QUEUE, fleet.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
-        (RECEIPTS, ledgers.Receipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
+        (RECEIPTS, ledgers.TurnReceipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
         (
             RECEIPTS,
-            ledgers.Receipt("a", "b", "", None, reply="r", tool_call="t", base_reply="s"),
+            ledgers.TurnReceipt("a", "b", "", None, reply="r", tool_call="t", base_reply="s"),
             {"turn": "a", "text": "b", "base": "", "reply": "r", "tool_call": "t", "base_reply": "s"},
         ),
     ],

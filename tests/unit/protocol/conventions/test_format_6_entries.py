@@ -27,7 +27,7 @@ CALL = CallRef("key/pay/7", 3)
 def test_the_use_of_a_key(use, fields, is_other):
     ledger = key_use(CALL.call_id)
     assert (ledger.name, use.to_fields(), ledger.parse(fields)) == ("key/~used/key/pay/7", fields, use)
-    assert use.is_other_than(CALL) == is_other
+    assert use.is_used_by_other_call(CALL) == is_other
 
 
 @pytest.mark.parametrize(("beat", "fields"), [(Heartbeat(), {}), (Heartbeat(2_000), {"paused_ms": 2_000})])

@@ -9,7 +9,14 @@ from itertools import takewhile
 import pytest
 
 from epochfence.protocol.conventions import holds
-from epochfence.protocol.conventions.holds import OPENER, EarlierMark, Holder, Override, Release, Repetition
+from epochfence.protocol.conventions.holds import (
+    OPENER,
+    ForcedUndo,
+    Holder,
+    HoldRelease,
+    LegacyWithheldMark,
+    RepeatRequest,
+)
 from epochfence.protocol.conventions.ledgers import CallRef
 
 LEDGER = holds.ledger(CallRef("key/visa", 7))
@@ -23,10 +30,10 @@ def stored(entry):
 def steps_of(writer, entries):
     """The writer and the ledger after its next step. A writer is (its plans, the count and entry that it has read)."""
     (plan, *rest), seen = writer
-    if isinstance(plan, Repetition | Override):
+    if isinstance(plan, RepeatRequest | ForcedUndo):
         return (tuple(rest), None), (*entries, plan)
     if seen is None:
-        release = holds.release(holds.fold(entries, None), plan, "group")
+        release = holds.build_release(holds.fold(entries, None), plan, "group")
         return ((tuple(rest), None) if release is None else ((plan, *rest), (len(entries), release))), entries
     count, release = seen
     return ((tuple(rest), None), (*entries, release)) if count == len(entries) else (((plan, *rest), None), entries)
@@ -53,26 +60,26 @@ def gets_the_answer(entries, repetition):
 
 
 def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last():
-    ends = list(all_ledgers([OPENER], [OPENER], [Repetition("a", ADA), ADA], [Repetition("b", BOB), BOB, BOB]))
+    ends = list(all_ledgers([OPENER], [OPENER], [RepeatRequest("a", ADA), ADA], [RepeatRequest("b", BOB), BOB, BOB]))
     assert {holds.fold(entries, None).last_release.holder for entries in ends} == {OPENER, ADA, BOB}
     for entries in ends:
-        releases = [entry for entry in entries if isinstance(entry, Release)]
+        releases = [entry for entry in entries if isinstance(entry, HoldRelease)]
         assert [release.is_last for release in releases] == [False] * (len(releases) - 1) + [True]
         assert len({release.holder for release in releases}) == len(releases)
 
 
 def test_a_call_ends_only_if_no_holder_that_has_got_the_answer_is_left():
-    staying = Repetition("b", BOB)
-    ends = list(all_ledgers([OPENER], [Repetition("a", ADA), ADA], [staying], [Repetition("c", None)]))
-    assert {(gets_the_answer(entries, staying), holds.fold(entries, None).has_ended) for entries in ends} == {
+    staying = RepeatRequest("b", BOB)
+    ends = list(all_ledgers([OPENER], [RepeatRequest("a", ADA), ADA], [staying], [RepeatRequest("c", None)]))
+    assert {(gets_the_answer(entries, staying), holds.fold(entries, None).should_undo) for entries in ends} == {
         (True, False),
         (False, True),
     }
 
 
 def test_each_conversation_that_has_got_the_answer_is_known_at_the_end_also_to_the_earlier_version():
-    repetitions = [Repetition("a", ADA), Repetition("c", None)]
-    for entries in all_ledgers([OPENER], [repetitions[0], ADA], [repetitions[1]], [Override()]):
+    repetitions = [RepeatRequest("a", ADA), RepeatRequest("c", None)]
+    for entries in all_ledgers([OPENER], [repetitions[0], ADA], [repetitions[1]], [ForcedUndo()]):
         answered = {one.conversation for one in repetitions if gets_the_answer(entries, one)}
         before_the_mark = list(takewhile(lambda fields: "withheld" not in fields, map(stored, entries)))
         assert holds.fold(entries, None).conversations == answered
@@ -81,9 +88,9 @@ def test_each_conversation_that_has_got_the_answer_is_known_at_the_end_also_to_t
         assert tuple(LEDGER.parse(stored(entry)) for entry in entries) == entries
 
 
-@pytest.mark.parametrize(("earlier", "holders"), [((), {OPENER}), ((Release(OPENER, "g", False),), {ADA})])
+@pytest.mark.parametrize(("earlier", "holders"), [((), {OPENER}), ((HoldRelease(OPENER, "g", False),), {ADA})])
 def test_the_outer_call_holds_its_own_call_once(earlier, holders):
-    entries = [Repetition("b", BOB), *earlier, Repetition("a", ADA)]
+    entries = [RepeatRequest("b", BOB), *earlier, RepeatRequest("a", ADA)]
     assert holds.fold(entries, "ada").holders - {BOB} == holders
 
 
@@ -91,12 +98,12 @@ def test_the_entries_of_the_earlier_version_are_holds_and_a_mark_that_releases_n
     fields = [{"conversation": "a", "outer": "ada"}, {"withheld": True}, {"conversation": "b", "outer": "bob"}]
     entries = [LEDGER.parse(one) for one in fields]
     folded = holds.fold(entries, None)
-    assert (entries[1], folded.holders) == (EarlierMark(), {OPENER, Holder("ada")})
-    assert (folded.is_withheld, folded.has_ended) == (True, False)
+    assert (entries[1], folded.holders) == (LegacyWithheldMark(), {OPENER, Holder("ada")})
+    assert (folded.is_withheld, folded.should_undo) == (True, False)
 
 
 def test_a_holder_outside_of_any_conversation_holds_and_nobody_is_told():
-    folded = holds.fold([Repetition(None, ADA)], None)
+    folded = holds.fold([RepeatRequest(None, ADA)], None)
     assert (folded.holders, folded.conversations) == ({OPENER, ADA}, set())
 
 

@@ -6,37 +6,42 @@ from hashlib import sha256
 import pytest
 
 from epochfence.protocol.conventions import holds, ledgers, tries
-from epochfence.protocol.conventions.holds import EarlierMark, Holder, Override, Release, Repetition
+from epochfence.protocol.conventions.holds import ForcedUndo, Holder, HoldRelease, LegacyWithheldMark, RepeatRequest
 from epochfence.protocol.conventions.ledgers import (
-    Addition,
-    CallAwaited,
     CallRef,
+    CallReported,
     CallRequested,
-    CallTakenBack,
-    CallTold,
-    CallWaits,
+    CallRolledBack,
+    CallUnreported,
+    CallWaiting,
     Claim,
     ClaimPosition,
+    EmptyEntry,
     EqualCall,
     Heartbeat,
-    InnerCallEntry,
+    HistoryAddition,
+    NestedCallEntry,
     NewestRun,
-    NoFields,
-    Reach,
-    RollbackBegun,
+    RollbackIndexEntry,
+    RollbackStarted,
     StartEntry,
     UndoLeaseEntry,
-    as_label,
+    to_label,
 )
-from epochfence.protocol.conventions.tries import Ending, Tries
+from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 CALL, OTHER = CallRef("c", 7), CallRef("d", 9)
-CONVERSATION, RESOURCE, HOLDS = ledgers.conversation("trip"), ledgers.resource("seat"), holds.ledger(CALL)
-ADDED, INNER, START = ledgers.added("shop/", "trip"), ledgers.inner("c@7"), ledgers.start(CALL)
-UNDOS, TRIES, REACH, KEY = ledgers.undos(CALL), tries.tries(CALL), ledgers.reach("rollback/1"), ledgers.key("key/k")
-EQUAL, HEARTBEATS = ledgers.equal("book", b"\x01\xff"), ledgers.heartbeats(CALL)
-WITHHELD, UNDO_OPENED = holds.withheld(CALL), ledgers.undo_opened(CALL)
-LAST_RELEASED = holds.last_released("g")
+CONVERSATION, RESOURCE, HOLDS = ledgers.conversation("trip"), ledgers.resource_claims("seat"), holds.ledger(CALL)
+ADDED, INNER, START = ledgers.history_additions("shop/", "trip"), ledgers.nested_calls("c@7"), ledgers.tool_start(CALL)
+UNDOS, TRIES, REACH, KEY = (
+    ledgers.undo_leases(CALL),
+    tries.attempts_ledger(CALL),
+    ledgers.rollback_index("rollback/1"),
+    ledgers.key_runs("key/k"),
+)
+EQUAL, HEARTBEATS = ledgers.equal_calls("book", b"\x01\xff"), ledgers.heartbeats(CALL)
+WITHHELD, UNDO_OPENED = holds.withheld_flag(CALL), ledgers.undo_opened(CALL)
+LAST_RELEASED = holds.last_released_ledger("g")
 
 NAMES = {
     "conversation/trip": CONVERSATION,
@@ -60,24 +65,26 @@ STORED = [
     (CONVERSATION, CallRequested("c", "t", ""), '{"call": "c", "tool": "t", "agent": ""}'),
     (
         CONVERSATION,
-        CallRequested("c", "t", "a/", outer="o", step="s", first_run="f", note={"id": "x"}, target="ab"),
+        CallRequested(
+            "c", "t", "a/", parent_id="o", step="s", first_run="f", metadata={"id": "x"}, request_digest="ab"
+        ),
         '{"call":"c", "tool":"t", "agent":"a/", "outer":"o", "step":"s", "first":"f", "id":"x", "target":"ab"}',
     ),
-    (CONVERSATION, CallTakenBack("c", "t", ""), '{"taken_back": "c", "tool": "t", "agent": ""}'),
-    (CONVERSATION, CallWaits("t", ""), '{"waits": "t", "agent": ""}'),
-    (CONVERSATION, RollbackBegun("r", ""), '{"rollback": "r", "agent": ""}'),
+    (CONVERSATION, CallRolledBack("c", "t", ""), '{"taken_back": "c", "tool": "t", "agent": ""}'),
+    (CONVERSATION, CallWaiting("t", ""), '{"waits": "t", "agent": ""}'),
+    (CONVERSATION, RollbackStarted("r", ""), '{"rollback": "r", "agent": ""}'),
     (
         CONVERSATION,
-        CallAwaited("c", "t", "", "o", {"id": "x"}),
+        CallUnreported("c", "t", "", "o", {"id": "x"}),
         '{"awaited": "c", "tool": "t", "agent": "", "outer": "o", "id": "x"}',
     ),
-    (CONVERSATION, CallTold("c", "", None), '{"told": "c", "agent": ""}'),
-    (CONVERSATION, CallTold("c", "", {}), '{"told": "c", "agent": "", "request": {}}'),
-    (ADDED, Addition("ab", [{"role": "user"}]), '{"after": "ab", "items": [{"role": "user"}]}'),
-    (INNER, InnerCallEntry("d", "t", "c"), '{"call": "d", "tool": "t", "outer": "c"}'),
+    (CONVERSATION, CallReported("c", "", None), '{"told": "c", "agent": ""}'),
+    (CONVERSATION, CallReported("c", "", {}), '{"told": "c", "agent": "", "request": {}}'),
+    (ADDED, HistoryAddition("ab", [{"role": "user"}]), '{"after": "ab", "items": [{"role": "user"}]}'),
+    (INNER, NestedCallEntry("d", "t", "c"), '{"call": "d", "tool": "t", "outer": "c"}'),
     (
         INNER,
-        InnerCallEntry("d", "t", "c", ledgers.NOTHING_TO_UNDO),
+        NestedCallEntry("d", "t", "c", ledgers.NOTHING_TO_UNDO),
         '{"call": "d", "tool": "t", "outer": "c", "note": 0}',
     ),
     (RESOURCE, Claim(CALL, ClaimPosition(None)), '{"call": ["c", 7], "below": null}'),
@@ -88,35 +95,35 @@ STORED = [
     ),
     (START, StartEntry({"seat": ClaimPosition(OTHER)}), '{"claims": {"seat": {"below": ["d", 9]}}}'),
     (START, StartEntry({}, '"é"'.encode()), '{"claims": {}, "before": "\\"é\\""}'),
-    (HOLDS, Repetition("trip", None), '{"conversation": "trip", "outer": null}'),
-    (HOLDS, Repetition(None, Holder("d", "d@9")), '{"conversation": null, "outer": "d", "lineage": "d@9"}'),
+    (HOLDS, RepeatRequest("trip", None), '{"conversation": "trip", "outer": null}'),
+    (HOLDS, RepeatRequest(None, Holder("d", "d@9")), '{"conversation": null, "outer": "d", "lineage": "d@9"}'),
     (
         HOLDS,
-        Release(holds.OPENER, "g", is_last=False),
+        HoldRelease(holds.OPENER, "g", is_last=False),
         '{"conversation": null, "outer": null, "release": ["", null], "group": "g"}',
     ),
     (
         HOLDS,
-        Release(Holder("d", "d@9"), "g", is_last=True),
+        HoldRelease(Holder("d", "d@9"), "g", is_last=True),
         '{"conversation": null, "outer": null, "release": ["d", "d@9"], "group": "g", "withheld": true}',
     ),
-    (HOLDS, Override(), '{"conversation": null, "outer": null, "override": true, "withheld": true}'),
-    (HOLDS, EarlierMark(), '{"withheld": true}'),
+    (HOLDS, ForcedUndo(), '{"conversation": null, "outer": null, "override": true, "withheld": true}'),
+    (HOLDS, LegacyWithheldMark(), '{"withheld": true}'),
     (LAST_RELEASED, holds.LastReleased("c", "t", 12), '{"call": "c", "tool": "t", "note": 12}'),
-    (WITHHELD, NoFields(), "{}"),
+    (WITHHELD, EmptyEntry(), "{}"),
     (UNDOS, UndoLeaseEntry("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
     (
         UNDOS,
         UndoLeaseEntry("k", 1, 2, 3, "no", 4),
         '{"key": "k", "done": 1, "doubt_until_ms": 2, "runs_until_ms": 3, "refused": "no", "refused_epoch": 4}',
     ),
-    (TRIES, Tries(), '{"begun": 1, "runs_until_ms": 0, "lands_until_ms": 0, "ending": null, "answer_seq": null}'),
+    (TRIES, Attempts(), '{"begun": 1, "runs_until_ms": 0, "lands_until_ms": 0, "ending": null, "answer_seq": null}'),
     (
         TRIES,
-        Tries(2, 3, 4, Ending.KEPT, 5),
+        Attempts(2, 3, 4, AttemptOutcome.KEPT, 5),
         '{"begun": 2, "runs_until_ms": 3, "lands_until_ms": 4, "ending": "kept", "answer_seq": 5}',
     ),
-    (REACH, Reach({"c": 12}), '{"notes": {"c": 12}}'),
+    (REACH, RollbackIndexEntry({"c": 12}), '{"notes": {"c": 12}}'),
     (KEY, NewestRun(3), '{"run": 3}'),
     (EQUAL, EqualCall("c"), '{"call": "c"}'),
     (HEARTBEATS, Heartbeat(), "{}"),
@@ -128,7 +135,7 @@ def test_the_names_are_the_stored_ones():
 
 
 def test_the_ledgers_that_an_undo_reads_are_kept_for_open_work():
-    kept = {name for name, ledger in NAMES.items() if ledger.serves_open_work}
+    kept = {name for name, ledger in NAMES.items() if ledger.is_needed_for_undo}
     assert kept == {"inner/c@7", "resource/seat", "start/c@7", "shared/c@7"}
 
 
@@ -145,7 +152,7 @@ def test_an_entry_is_written_in_its_stored_form_and_read_from_it(ledger, entry, 
         (RESOURCE, {"call": 7, "below": None}),
         (START, {"claims": []}),
         (KEY, {"run": "many"}),
-        (TRIES, {**Tries().to_fields(), "ending": "unheard of"}),
+        (TRIES, {**Attempts().to_fields(), "ending": "unheard of"}),
     ],
 )
 def test_an_entry_that_has_none_of_the_types_is_skipped(ledger, fields):
@@ -158,6 +165,6 @@ def test_a_later_run_has_the_first_id_of_the_first_run():
 
 def test_a_long_name_is_cut_between_characters_and_stays_distinct():
     name = "é" * 129
-    assert as_label(name[:128]) == name[:128]
-    assert as_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
-    assert ledgers.conversation(as_label(name)).name == ledgers.conversation(name).name
+    assert to_label(name[:128]) == name[:128]
+    assert to_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
+    assert ledgers.conversation(to_label(name)).name == ledgers.conversation(name).name
