@@ -33,7 +33,7 @@ from epochfence.log.sealed_range import SealedRange
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision, logged_decision
+from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision, decode_logged_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import FRAME_BYTES, EventDecoder, OutputDecoder, SchemaLookup, event_decoders, frame
 from epochfence.wire.errors import DecodeError
@@ -308,7 +308,7 @@ def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[
     decoder = OutputDecoder(log.lookup)
     sealed = read_sealed(log, partition, bounds)
     for record in sealed:
-        logged = logged_decision(record, decoder)
+        logged = decode_logged_decision(record, decoder)
         decision = require_decision(logged, topic, partition)
         if previous_seq is not None and decision.seq != previous_seq + 1:
             raise LogError(
@@ -334,7 +334,7 @@ def require_decision(logged: LoggedDecision, topic: str, partition: int) -> Deci
     decision = logged.decision
     if decision is None:
         raise LogError(
-            f"{topic}[{partition}]@{logged.offset} is no decision: {logged.wrong}. Only the processor may write there. "
+            f"{topic}[{partition}]@{logged.offset} is no decision: {logged.error}. Only the processor may write there. "
             "`epochfence audit verify` lists all faults"
         )
     if decision.rules_version > RULES_VERSION:

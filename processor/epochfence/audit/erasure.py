@@ -110,11 +110,11 @@ class ErasedLogView:
         topic = self.facts.decisions_topic
         earliest, end = history.bounds(topic)
         offsets = dict[str, int]()
-        for run in create_decision_reader(self._source, partition).runs(
+        for run in create_decision_reader(self._source, partition).read_runs(
             Bounds(earliest, fetch_offset_for_time(history, topic, before_ms))
         ):
             last = run.decisions[-1]
-            if run.counts and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
+            if run.is_sealed and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
                 offsets = {position.topic: position.next_offset for position in last.decision.checkpoint.inputs}
                 offsets[topic] = last.offset + 1
         return _ErasureBounds(offsets, offsets.get(topic, earliest) == end)

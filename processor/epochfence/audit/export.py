@@ -256,11 +256,11 @@ class _PartitionExport:
         lookback = _INITIAL_LOOKBACK_OFFSETS
         while end_offset > earliest:
             newest = None
-            for run in create_decision_reader(self._log, self._partition).runs(
+            for run in create_decision_reader(self._log, self._partition).read_runs(
                 Bounds(max(earliest, end_offset - lookback), end_offset)
             ):
                 last = run.decisions[-1]
-                if run.counts and last.decision is not None and last.decision.checkpoint:
+                if run.is_sealed and last.decision is not None and last.decision.checkpoint:
                     newest = (last.offset, last.decision.checkpoint)
             if newest is not None or end_offset - lookback <= earliest:
                 return newest
@@ -272,7 +272,9 @@ class _PartitionExport:
         head = None
         if self._start_checkpoint is not None:
             head = SealHead(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
-        for logged, seals_a_run in create_decision_reader(self._log, self._partition).whole_transactions(bounds, head):
+        for logged, seals_a_run in create_decision_reader(self._log, self._partition).read_complete_transactions(
+            bounds, head
+        ):
             if logged.decision is not None:
                 self.rules_version = max(self.rules_version, logged.decision.rules_version)
                 if seals_a_run:

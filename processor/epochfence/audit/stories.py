@@ -21,7 +21,7 @@ from epochfence.protocol.conventions.relations import get_conversation, is_undo,
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
-from epochfence.replay.sealed_runs import logged_decision
+from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.stories import State, Story
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.routing import key_of, partition_of
@@ -178,7 +178,7 @@ def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_
         records = iter(read_sealed(log, partition, bounds))
     for record in records:
         if record.key in keys:
-            yield require_decision(logged_decision(record, decoder), topic, partition)
+            yield require_decision(decode_logged_decision(record, decoder), topic, partition)
 
 
 def _fetch_scan_start_ms(log: Archive, partition: int, incarnation: int) -> int | None:

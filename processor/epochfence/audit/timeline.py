@@ -31,7 +31,7 @@ from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
-from epochfence.replay.sealed_runs import logged_decision
+from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.stories import Story
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.jsonl import to_json
@@ -328,7 +328,7 @@ def _read_call_decisions(
     for record in sealed:
         gap_detector.add(record)
         if record.key in keys:
-            decisions.append((record, require_decision(logged_decision(record, decoder), topic, partition)))
+            decisions.append((record, require_decision(decode_logged_decision(record, decoder), topic, partition)))
     gap_detector.finish(sealed.cut_off_seq)
     return decisions, gap_detector.last_gap
 

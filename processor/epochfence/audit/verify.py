@@ -71,7 +71,14 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.seal import SealHead
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Skipped, Walk, unknown_schema
+from epochfence.replay.walk import (
+    FoldInput,
+    InputCursors,
+    InputMatcher,
+    InputStatus,
+    SkippedRecords,
+    describe_unknown_schema,
+)
 from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.wire.codec import (
     EventDecoder,
@@ -123,7 +130,7 @@ class InputVerifier:
     """Pairs each decision with its input record, and reports inputs that are missing, skipped or decided twice."""
 
     def __init__(
-        self, partition: int, topic_metadata: TopicFacts, walk: Walk, reporter: FindingReporter, proof: Proof
+        self, partition: int, topic_metadata: TopicFacts, walk: InputMatcher, reporter: FindingReporter, proof: Proof
     ) -> None:
         self._partition = partition
         self._topics = topic_metadata.input_topics
@@ -135,31 +142,31 @@ class InputVerifier:
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
         """Return the decision's input (or None), and whether the input is lost rather than already consumed."""
         input_ref = decision.input
-        topic_index = self._walk.number_of(decision.input)
+        topic_index = self._walk.find_topic_index(decision.input)
         expected_offset = 0
         if topic_index is not None:
             expected_offset = self._walk.inputs.next_offsets[topic_index]
-        status, fold_input, skipped = self._walk.answer(decision)
+        status, fold_input, skipped = self._walk.match(decision)
         self.report_undecided(skipped)
-        if status is InputSearch.NO_INPUT:
+        if status is InputStatus.WRONG_TOPIC_PARTITION:
             self._report_foreign_input(logged, decision)
-        elif status is InputSearch.DECIDED:
+        elif status is InputStatus.ALREADY_CONSUMED:
             detail = f"{input_ref.topic}@{input_ref.offset} was decided before, or skipped"
             diff = describe_difference("input.offset", input_ref.offset, expected_offset)
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail, *diff)
-        elif status is InputSearch.DELETED:
+        elif status is InputStatus.DELETED:
             self.deleted_count += 1
-        elif status is InputSearch.NOWHERE:
+        elif status is InputStatus.MISSING:
             assert topic_index is not None
             detail = f"it answers {input_ref.topic}@{input_ref.offset}, where there is no record"
-            diff = describe_difference("input.offset", input_ref.offset, self._walk.inputs.head_offset(topic_index))
+            diff = describe_difference("input.offset", input_ref.offset, self._walk.inputs.peek_offset(topic_index))
             self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
         elif fold_input is not None and fold_input.record.timestamp_ms != input_ref.timestamp_ms:
             record_ms = fold_input.record.timestamp_ms
             detail = f"it answers {input_ref.topic}@{input_ref.offset} at {input_ref.timestamp_ms} ms, and the record has {record_ms} ms"
             diff = describe_difference("input.timestamp_ms", input_ref.timestamp_ms, record_ms)
             self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
-        return fold_input, fold_input is None and status is not InputSearch.DECIDED
+        return fold_input, fold_input is None and status is not InputStatus.ALREADY_CONSUMED
 
     def _report_foreign_input(self, logged: LoggedDecision, decision: Decision) -> None:
         input_ref = decision.input
@@ -172,12 +179,12 @@ class InputVerifier:
             diff = describe_difference("input.topic", input_ref.topic, ", ".join(self._topics))
         self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
 
-    def report_undecided(self, skipped: Skipped | None) -> None:
+    def report_undecided(self, skipped: SkippedRecords | None) -> None:
         if skipped is None:
             return
         for offset in skipped.first_offsets:
             self._add_undecided_finding(skipped.topic, offset, "no decision answers it")
-        remaining = skipped.records - len(skipped.first_offsets)
+        remaining = skipped.record_count - len(skipped.first_offsets)
         if remaining:
             self._add_undecided_finding(
                 skipped.topic, skipped.last_offset, f"no decision answers the {remaining} records that end here"
@@ -247,7 +254,7 @@ class RepairChecker:
     """
 
     def __init__(
-        self, partition: int, walk: Walk, input_matcher: InputVerifier, reporter: FindingReporter, proof: Proof
+        self, partition: int, walk: InputMatcher, input_matcher: InputVerifier, reporter: FindingReporter, proof: Proof
     ) -> None:
         self._partition = partition
         self._walk = walk
@@ -273,7 +280,7 @@ class RepairChecker:
     def _check_skipped_records(self, logged: LoggedDecision, decision: Decision, next_offsets: list[int]) -> None:
         """Check that a repair starts at the next undecided offset, and list the skipped range as unverified."""
         input_ref = decision.input
-        topic_index = self._walk.number_of(input_ref)
+        topic_index = self._walk.find_topic_index(input_ref)
         inputs = self._walk.inputs
         if topic_index is None or next_offsets[topic_index] <= input_ref.offset:
             detail = f"it skips records of {input_ref.topic}[{input_ref.partition}] from offset {input_ref.offset} on, and there are none to skip"
@@ -283,8 +290,8 @@ class RepairChecker:
         if input_ref.offset != inputs.next_offsets[topic_index]:
             detail = f"it skips records from offset {input_ref.offset} on, and {inputs.next_offsets[topic_index]} is the next"
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
-        self._input_matcher.report_undecided(inputs.skip(topic_index, end))  # records that still exist
-        inputs.pass_by(topic_index, end - 1)
+        self._input_matcher.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
+        inputs.skip_deleted(topic_index, end - 1)
         self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
         self._proof.unverified.append(
             f"{self._partition}: a repair at seq {decision.seq} skipped {input_ref.topic} from offset {input_ref.offset} to {end - 1}: "
@@ -557,8 +564,10 @@ class _PartitionVerifier:
         bounds = self._log.partition(self._partition_id).bounds(topic)
         history = self._log.partition(self._partition_id)
         topics = self._topic_metadata.input_topics
-        self._inputs = Inputs(history, topics, [history.bounds(input_topic) for input_topic in topics])
-        walk = Walk(self._partition_id, self._topic_metadata, self._inputs, self._decoders, doubts_undecodable=True)
+        self._inputs = InputCursors(history, topics, [history.bounds(input_topic) for input_topic in topics])
+        walk = InputMatcher(
+            self._partition_id, self._topic_metadata, self._inputs, self._decoders, recheck_undecodable=True
+        )
         self._input_matcher = InputVerifier(self._partition_id, self._topic_metadata, walk, self._reporter, self._proof)
         self._repairs = RepairChecker(self._partition_id, walk, self._input_matcher, self._reporter, self._proof)
         total_offsets = bounds.high_watermark - bounds.earliest
@@ -570,17 +579,17 @@ class _PartitionVerifier:
         void_tail_length = 0
         first_missing_seq = None
         reader = create_decision_reader(self._log, self._partition_id)
-        for run in reader.runs(bounds, self._get_initial_head(extent), self._inputs.extend):
+        for run in reader.read_runs(bounds, self._get_initial_head(extent), self._inputs.refresh_end_offsets):
             first = run.decisions[0]
             last = run.decisions[-1]
             if (count + len(run.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
                 progress(self._partition_id, last.offset - bounds.earliest, total_offsets)
             count += len(run.decisions)
-            void_tail_length = 0 if run.counts else void_tail_length + len(run.decisions)
-            first_missing_seq = run.cut_off
+            void_tail_length = 0 if run.is_sealed else void_tail_length + len(run.decisions)
+            first_missing_seq = run.cut_off_seq
             if last.decision is None:
-                self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.wrong or "")
-            elif not run.counts:
+                self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
+            elif not run.is_sealed:
                 self._record_void_run(run.decisions)
             elif may_start_mid_log and first.decision is not None and first.decision.seq > 1:
                 self._start_at_first_checkpoint(last, last.decision)
@@ -596,12 +605,12 @@ class _PartitionVerifier:
             self._report(FindingKind.SEQ_GAP, None, None, detail, *describe_difference("seq", None, first_missing_seq))
         for topic_index, checkpoint_offset in enumerate(self._checkpoint_offsets):
             self._input_matcher.report_undecided(
-                self._inputs.skip(topic_index, None if self._at_rest else checkpoint_offset)
+                self._inputs.skip_until(topic_index, None if self._at_rest else checkpoint_offset)
             )
-            lag = self._inputs.skip(topic_index, None)
+            lag = self._inputs.skip_until(topic_index, None)
             if lag is not None:
-                self._proof.undecided += lag.records
-        self._proof.counts["inputs"] += self._inputs.taken
+                self._proof.undecided += lag.record_count
+        self._proof.counts["inputs"] += self._inputs.consumed_count
         self._finish(extent, bool(void_tail_length), bounds.earliest)
         progress(self._partition_id, total_offsets, total_offsets)
 
@@ -656,7 +665,7 @@ class _PartitionVerifier:
         self._partition.commit()
         self._chain = RunningChain(checkpoint.chain)
         self._checkpoint_offsets = next_offsets
-        self._inputs.begin_at(next_offsets)
+        self._inputs.seek(next_offsets)
 
     def _get_next_offsets(self, checkpoint: Checkpoint) -> list[int]:
         offset_by_topic = {position.topic: position.next_offset for position in checkpoint.inputs}
@@ -888,9 +897,9 @@ class _PartitionVerifier:
         if self._is_erased:
             return fold_input.event
         record = fold_input.record
-        self._chain.add_input(self._topic_bytes[fold_input.number], record.offset, record.key, record.value)
+        self._chain.add_input(self._topic_bytes[fold_input.topic_index], record.offset, record.key, record.value)
         unreadable = fold_input.event is None and decision.reason is not Reason.UNDECODABLE
-        if unreadable and (schema := unknown_schema(record.value, self._log.lookup)) is not None:
+        if unreadable and (schema := describe_unknown_schema(record.value, self._log.lookup)) is not None:
             self._unknown_schemas[schema] += 1
             self._mark_unreplayable(decision)
             return None
@@ -913,7 +922,7 @@ class _PartitionVerifier:
                 return
         elif call_id in self._unreplayable_calls:
             return
-        replayed = fold_input.fold_again(self._partition, decision)
+        replayed = fold_input.replay(self._partition, decision)
         self._proof.refolded += 1
         self._replayed_since_erasure = True
         if replayed == decision or call_id in self._diverged:

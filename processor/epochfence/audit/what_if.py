@@ -36,7 +36,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk, unknown_schema
+from epochfence.replay.walk import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
 from epochfence.wire.codec import event_decoders
 from epochfence.wire.routing import partition_of
 
@@ -385,8 +385,8 @@ class _PartitionComparison:
         first = next(transactions, None)
         history = self._log.partition(self._partition_id)
         topics = self._topic_metadata.input_topics
-        inputs = Inputs(history, topics, [history.bounds(topic) for topic in topics])
-        self._walk = Walk(self._partition_id, self._topic_metadata, inputs, event_decoders(self._log.lookup))
+        inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
+        self._walk = InputMatcher(self._partition_id, self._topic_metadata, inputs, event_decoders(self._log.lookup))
         start_checkpoint = self._log.partitions[self._partition_id].begins_after
         if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
             # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
@@ -397,7 +397,7 @@ class _PartitionComparison:
             self._baseline = _partition_from_checkpoint(start_checkpoint)
             self._modified = _partition_from_checkpoint(start_checkpoint)
             self._modified.parameters = self._change.of_parameters(self._modified.parameters)
-            inputs.begin_at([position.next_offset for position in start_checkpoint.inputs])
+            inputs.seek([position.next_offset for position in start_checkpoint.inputs])
         if first is not None:
             for transaction in chain((first,), transactions):
                 self._replay_transaction(transaction)
@@ -435,18 +435,18 @@ class _PartitionComparison:
         if decision.reason is Reason.REPAIRED:
             # A repair skips deleted records and has no event.
             return None
-        status, fold_input, _ = self._walk.answer(decision)
-        if status is InputSearch.NOWHERE:
+        status, fold_input, _ = self._walk.match(decision)
+        if status is InputStatus.MISSING:
             # The input may have been written after the end offsets were fetched.
-            self._walk.inputs.extend()
-            status, fold_input, _ = self._walk.answer(decision)
-        if fold_input is None and status is not InputSearch.DELETED:
+            self._walk.inputs.refresh_end_offsets()
+            status, fold_input, _ = self._walk.match(decision)
+        if fold_input is None and status is not InputStatus.DELETED:
             raise self._build_mismatch_error(decision, "it answers a record that does not exist")
         if is_marked_erased(decision):
             return None
         if fold_input is None or fold_input.event is not None or decision.reason is Reason.UNDECODABLE:
             return fold_input
-        if unknown_schema(fold_input.record.value, self._log.lookup) is not None:
+        if describe_unknown_schema(fold_input.record.value, self._log.lookup) is not None:
             return None
         return fold_input
 
@@ -495,7 +495,7 @@ class _PartitionComparison:
     def _replay_baseline(self, decision: Decision, fold_input: FoldInput) -> None:
         """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
         self._baseline.seq = decision.seq - 1
-        replayed = fold_input.fold_again(self._baseline, decision)
+        replayed = fold_input.replay(self._baseline, decision)
         if replayed != decision:
             diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
             raise self._build_mismatch_error(
@@ -512,11 +512,11 @@ class _PartitionComparison:
         event = fold_input.event
         record = fold_input.record
         event_id = "" if event is None else event.event_id
-        topic = self._topic_metadata.input_topics[fold_input.number]
+        topic = self._topic_metadata.input_topics[fold_input.topic_index]
         input_ref = Input(topic, self._partition_id, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
-        fold_args = event, record.key, fold_input.call_id, fold_input.in_its_partition, input_ref
+        fold_args = event, record.key, fold_input.call_id, fold_input.is_routed_correctly, input_ref
         decision = (
             self._modified.decide(*fold_args) if logged is None else self._modified.replay_decision(logged, *fold_args)
         )
@@ -530,7 +530,7 @@ class _PartitionComparison:
             self._deferred_event = None
             self._compare(decision, self._replay_modified(fold_input, decision))
         elif moved in self._unseen_positions:
-            moved_input = self._walk.look_up(moved.topic, moved.offset)
+            moved_input = self._walk.fetch_input(moved.topic, moved.offset)
             if moved_input is None:
                 raise UsageError(f"there is no record at {moved}")
             self._advanced_decision = self._replay_modified(moved_input, None)

@@ -243,15 +243,15 @@ class Recovery:
         """Yield the sealed runs from offset `start`. The first one may be truncated."""
         topic, end = self._topic_metadata.decisions_topic, bounds.high_watermark
         count, next_report_at = 0, 0
-        for run in DecisionReader(self._history, topic, self._output_decoder).runs(Bounds(start, end)):
+        for run in DecisionReader(self._history, topic, self._output_decoder).read_runs(Bounds(start, end)):
             last = run.decisions[-1]
             if last.decision is None:
-                raise self._invalid_decision_error(last.offset, last.wrong)
+                raise self._invalid_decision_error(last.offset, last.error)
             if count >= next_report_at:
                 self._on_progress(topic, last.offset - start, end - start)
                 next_report_at = count + PROGRESS_EVERY
             count += len(run.decisions)
-            if run.counts:
+            if run.is_sealed:
                 yield run.decisions
 
     # ---- restoring from a local store --------------------------------------------------------------------------------

@@ -19,16 +19,16 @@ from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import FoldInput, Inputs, InputSearch, Walk
+from epochfence.replay.walk import FoldInput, InputCursors, InputMatcher, InputStatus
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
 _IGNORED_FIELDS: Final = ("decided_at_ms", "checkpoint")
 _COMPARED_FIELDS: Final = tuple(field.name for field in fields(Decision) if field.name not in _IGNORED_FIELDS)
 _MISSING_INPUT_TEXTS: Final = {
-    InputSearch.DELETED: "no record any more",
-    InputSearch.DECIDED: "an earlier decision about it",
-    InputSearch.NOWHERE: "nothing",
-    InputSearch.NO_INPUT: "no such input of this partition",
+    InputStatus.DELETED: "no record any more",
+    InputStatus.ALREADY_CONSUMED: "an earlier decision about it",
+    InputStatus.MISSING: "nothing",
+    InputStatus.WRONG_TOPIC_PARTITION: "no such input of this partition",
 }
 
 
@@ -59,9 +59,9 @@ class TableReplayer:
         state.partition.attach_closed_store(state.store)
         ends = [position.next_offset for position in last.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
-        inputs = Inputs(history, topic_metadata.input_topics, bounds)
+        inputs = InputCursors(history, topic_metadata.input_topics, bounds)
         inputs.next_offsets = state.next_offsets
-        self._walk = Walk(partition_id, topic_metadata, inputs, decoders)
+        self._walk = InputMatcher(partition_id, topic_metadata, inputs, decoders)
 
     def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
         """Replay the runs and return the ids of changed or expired calls. Raises LogError at the first difference."""
@@ -114,7 +114,7 @@ class TableReplayer:
         if self._cut_offset is not None and self._skip_or_restore_archived(logged, fold_input, self._cut_offset):
             partition.seq = logged.seq
         else:
-            self._require_equal(fold_input.fold_again(partition, logged), logged)
+            self._require_equal(fold_input.replay(partition, logged), logged)
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
@@ -136,7 +136,7 @@ class TableReplayer:
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
         """Replay a REPAIRED decision, which skips deleted input records up to the offset in `checkpoint`."""
-        input_index = self._walk.number_of(logged.input)
+        input_index = self._walk.find_topic_index(logged.input)
         if input_index is None:
             raise self._divergence_error(logged, f"it answers a record of {logged.input.topic}, which is not an input")
         start, end = self._state.next_offsets[input_index], checkpoint.inputs[input_index].next_offset
@@ -145,7 +145,7 @@ class TableReplayer:
         self._state.partition.rules_version = logged.rules_version
         replayed = self._state.partition.decide_repair(logged.input)
         self._require_equal(replayed, logged)
-        self._walk.inputs.pass_by(input_index, end - 1)
+        self._walk.inputs.skip_deleted(input_index, end - 1)
 
     def _require_equal(self, replayed: Decision, logged: Decision) -> None:
         for name in _COMPARED_FIELDS:
@@ -155,14 +155,14 @@ class TableReplayer:
     def _read_input(self, logged: Decision) -> FoldInput:
         """Read the decision's input record, which must be the next one in its topic."""
         source = logged.input
-        search_result, fold_input, skipped = self._walk.answer(logged)
+        search_result, fold_input, skipped = self._walk.match(logged)
         if fold_input is None or skipped is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
             if fold_input is None:
                 actual = _MISSING_INPUT_TEXTS[search_result]
             elif skipped is None:
                 actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:
-                actual = f"{skipped.records} records without a decision before it"
+                actual = f"{skipped.record_count} records without a decision before it"
             raise self._divergence_error(
                 logged,
                 f"it answers {source.topic}@{source.offset} at {source.timestamp_ms} ms, where the log has {actual}",

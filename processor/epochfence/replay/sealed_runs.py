@@ -21,7 +21,7 @@ class LoggedDecision(NamedTuple):
     offset: int
     timestamp_ms: int
     decision: Decision | None
-    wrong: str | None
+    error: str | None
     record: LogRecord
 
     @property
@@ -29,15 +29,15 @@ class LoggedDecision(NamedTuple):
         return self.record.value or b""
 
 
-def logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision:
+def decode_logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision:
     """Decode a record and check its key. Raises ClusterError if the schema source is unavailable."""
     try:
         decision = decoder.decision(record.value)
     except DecodeError as error:
         return LoggedDecision(record.offset, record.timestamp_ms, None, str(error), record)
     if record.key != decision.call_id.encode():
-        why = "its key is not the call_id that it names"
-        return LoggedDecision(record.offset, record.timestamp_ms, None, why, record)
+        reason = "its key is not the call_id that it names"
+        return LoggedDecision(record.offset, record.timestamp_ms, None, reason, record)
     return LoggedDecision(record.offset, record.timestamp_ms, decision, None, record)
 
 
@@ -45,8 +45,8 @@ class DecisionRun(NamedTuple):
     """Consecutive decisions that are either all sealed by one checkpoint or all void."""
 
     decisions: list[LoggedDecision]
-    counts: bool
-    cut_off: int | None = None
+    is_sealed: bool
+    cut_off_seq: int | None = None
     """The missing seq that has made all later runs void, if any."""
 
 
@@ -54,7 +54,7 @@ class MarkedDecision(NamedTuple):
     """A logged decision, and whether it carries a valid checkpoint."""
 
     logged: LoggedDecision
-    seals_a_run: bool
+    seals_run: bool
 
 
 class DecisionReader:
@@ -66,7 +66,7 @@ class DecisionReader:
     def read(self, bounds: Bounds) -> Iterator[LoggedDecision]:
         """Stream the committed decisions within `bounds`, including void ones."""
         for record in self._history.read(self._topic, bounds.earliest, bounds.high_watermark):
-            yield logged_decision(record, self._decoder)
+            yield decode_logged_decision(record, self._decoder)
 
     def read_to_checkpoint(self, start: int) -> Iterator[LoggedDecision]:
         """Yield decisions from offset `start` up to and including the next one with a checkpoint.
@@ -80,8 +80,8 @@ class DecisionReader:
                     return
             start = end
 
-    def runs(
-        self, bounds: Bounds, head: SealHead | None = None, goes_on: Callable[[], None] | None = None
+    def read_runs(
+        self, bounds: Bounds, head: SealHead | None = None, on_incomplete: Callable[[], None] | None = None
     ) -> Iterator[DecisionRun]:
         """Yield the runs within `bounds`, buffering one transaction at a time.
 
@@ -90,32 +90,32 @@ class DecisionReader:
         """
         seal = Seal[LoggedDecision](head)
         for logged in self.read(bounds):
-            yield from _completed_runs(seal, logged)
-        if seal.unsealed and goes_on is not None:
-            goes_on()
+            yield from _iter_completed_runs(seal, logged)
+        if seal.unsealed and on_incomplete is not None:
+            on_incomplete()
             for logged in self.read_to_checkpoint(bounds.high_watermark):
-                yield from _completed_runs(seal, logged)
+                yield from _iter_completed_runs(seal, logged)
         if seal.unsealed:
             yield DecisionRun(seal.unsealed, False, seal.cut_off_seq)
 
-    def whole_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
+    def read_complete_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
         """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
         seal = Seal[None](head)
         for logged in self.read(bounds):
-            yield _mark(seal, logged)
+            yield _mark_decision(seal, logged)
         if seal.unsealed:
             for logged in self.read_to_checkpoint(bounds.high_watermark):
-                yield _mark(seal, logged)
+                yield _mark_decision(seal, logged)
 
 
-def _mark(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
+def _mark_decision(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
     if logged.decision is None:
-        return MarkedDecision(logged, seals_a_run=False)
+        return MarkedDecision(logged, seals_run=False)
     sealed = seal.add(None, logged.decision.seq, logged.decision.checkpoint)
-    return MarkedDecision(logged, seals_a_run=bool(sealed))
+    return MarkedDecision(logged, seals_run=bool(sealed))
 
 
-def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
+def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
     """Add a decision to `seal` and yield the runs that it voids or seals."""
     if logged.decision is None:
         yield DecisionRun([logged], True, seal.cut_off_seq)

@@ -31,236 +31,253 @@ from epochfence.wire.fingerprint import fingerprint_key
 from epochfence.wire.routing import lies_in
 from epochfence.wire.schemas import EVENT_SCHEMAS
 
-_SKIPPED_NAMED = 3
-_LOOKS_AHEAD = 100
+_MAX_REPORTED_OFFSETS = 3
+_MAX_LOOKAHEADS = 100
 """Limits random reads ahead of the cursors, because each opens a Kafka consumer."""
 
 
-class Skipped(NamedTuple):
+class SkippedRecords(NamedTuple):
     """Input records that have no decision."""
 
     topic: str
     first_offsets: list[int]
     """The offsets of the first few records."""
     last_offset: int
-    records: int
+    record_count: int
 
 
-class Inputs:
+class InputCursors:
     """One forward cursor per input topic of a partition, each buffering a single record."""
 
     def __init__(self, history: PartitionHistory, topics: Sequence[str], bounds: Sequence[Bounds]) -> None:
         self._history, self._topics = history, topics
-        self.earliest = [bound.earliest for bound in bounds]
+        self.earliest_offsets = [bound.earliest for bound in bounds]
         """Per topic, the first offset that has not been deleted."""
         self.next_offsets = [0] * len(topics)
         """Per topic, the offset after the last consumed record."""
-        self.taken = 0
-        self._ends = [bound.high_watermark for bound in bounds]
-        self._looks_left = _LOOKS_AHEAD
+        self.consumed_count = 0
+        self._end_offsets = [bound.high_watermark for bound in bounds]
+        self._lookaheads_left = _MAX_LOOKAHEADS
         self._iterators: list[Iterator[LogRecord]] = []
         self._heads: list[LogRecord | None] = []
-        self._read(self.earliest)
+        self._open_iterators(self.earliest_offsets)
 
-    def _read(self, starts: Sequence[int]) -> None:
+    def _open_iterators(self, starts: Sequence[int]) -> None:
         self._iterators = [
             iter(self._history.read(topic, start, end))
-            for topic, start, end in zip(self._topics, starts, self._ends, strict=True)
+            for topic, start, end in zip(self._topics, starts, self._end_offsets, strict=True)
         ]
         self._heads = [next(iterator, None) for iterator in self._iterators]
 
-    def begin_at(self, next_offsets: Sequence[int]) -> None:
+    def seek(self, next_offsets: Sequence[int]) -> None:
         """Reposition all cursors without reading the records in between."""
         self.next_offsets = list(next_offsets)
-        self._read([max(pair) for pair in zip(self.earliest, next_offsets, strict=True)])
+        self._open_iterators([max(pair) for pair in zip(self.earliest_offsets, next_offsets, strict=True)])
 
-    def extend(self) -> None:
+    def refresh_end_offsets(self) -> None:
         """Extend the cursors to the current high watermarks, to cover a transaction that was still open."""
-        for number, topic in enumerate(self._topics):
-            start, self._ends[number] = self._ends[number], self._history.bounds(topic).high_watermark
-            more = self._history.read(topic, start, self._ends[number])
-            self._iterators[number] = chain(self._iterators[number], more)
-            if self._heads[number] is None:
-                self._heads[number] = next(self._iterators[number], None)
+        for topic_index, topic in enumerate(self._topics):
+            start, self._end_offsets[topic_index] = (
+                self._end_offsets[topic_index],
+                self._history.bounds(topic).high_watermark,
+            )
+            new_records = self._history.read(topic, start, self._end_offsets[topic_index])
+            self._iterators[topic_index] = chain(self._iterators[topic_index], new_records)
+            if self._heads[topic_index] is None:
+                self._heads[topic_index] = next(self._iterators[topic_index], None)
 
-    def take(self, number: int) -> LogRecord | None:
-        head = self._heads[number]
+    def consume(self, topic_index: int) -> LogRecord | None:
+        head = self._heads[topic_index]
         if head is not None:
-            self.taken += 1
-            self.next_offsets[number] = head.offset + 1
-            self._heads[number] = next(self._iterators[number], None)
+            self.consumed_count += 1
+            self.next_offsets[topic_index] = head.offset + 1
+            self._heads[topic_index] = next(self._iterators[topic_index], None)
         return head
 
-    def head_offset(self, number: int) -> int | None:
-        head = self._heads[number]
+    def peek_offset(self, topic_index: int) -> int | None:
+        head = self._heads[topic_index]
         return None if head is None else head.offset
 
-    def go_to(self, number: int, offset: int) -> Skipped | None:
+    def advance_to(self, topic_index: int, offset: int) -> SkippedRecords | None:
         """Skip ahead to `offset` only if a record exists there, so a corrupt offset cannot skip valid records."""
-        head = self._heads[number]
-        if head is None or head.offset >= offset or not self._is_ahead(number, offset):
+        head = self._heads[topic_index]
+        if head is None or head.offset >= offset or not self._exists_ahead(topic_index, offset):
             return None
-        return self.skip(number, offset)
+        return self.skip_until(topic_index, offset)
 
-    def _is_ahead(self, number: int, offset: int) -> bool:
-        if offset >= self._ends[number]:
+    def _exists_ahead(self, topic_index: int, offset: int) -> bool:
+        if offset >= self._end_offsets[topic_index]:
             return False
-        if self._looks_left == 0:
+        if self._lookaheads_left == 0:
             # Assume that it exists. The log is badly corrupted, and the first problems were already reported.
             return True
-        self._looks_left -= 1
-        return self.look_up(number, offset) is not None
+        self._lookaheads_left -= 1
+        return self.fetch_record(topic_index, offset) is not None
 
-    def look_up(self, number: int, offset: int) -> LogRecord | None:
+    def fetch_record(self, topic_index: int, offset: int) -> LogRecord | None:
         """Read the record at `offset`, if any, without moving the cursor."""
-        if not self.earliest[number] <= offset < self._ends[number]:
+        if not self.earliest_offsets[topic_index] <= offset < self._end_offsets[topic_index]:
             # An out-of-range read would block on Kafka.
             return None
-        record = next(iter(self._history.read(self._topics[number], offset, offset + 1)), None)
+        record = next(iter(self._history.read(self._topics[topic_index], offset, offset + 1)), None)
         return record if record is not None and record.offset == offset else None
 
-    def pass_by(self, number: int, offset: int) -> None:
-        self.next_offsets[number] = offset + 1
+    def skip_deleted(self, topic_index: int, offset: int) -> None:
+        self.next_offsets[topic_index] = offset + 1
 
-    def skip(self, number: int, before: int | None) -> Skipped | None:
+    def skip_until(self, topic_index: int, end_offset: int | None) -> SkippedRecords | None:
         """Consume the records before `end_offset` (all of them if None) and summarize them as undecided."""
         offsets: list[int] = []
         last_offset, count = 0, 0
-        while (at := self.head_offset(number)) is not None and (before is None or at < before):
-            self.take(number)
-            last_offset, count = at, count + 1
-            if count <= _SKIPPED_NAMED:
-                offsets.append(at)
-        return Skipped(self._topics[number], offsets, last_offset, count) if count else None
+        while (offset := self.peek_offset(topic_index)) is not None and (end_offset is None or offset < end_offset):
+            self.consume(topic_index)
+            last_offset, count = offset, count + 1
+            if count <= _MAX_REPORTED_OFFSETS:
+                offsets.append(offset)
+        return SkippedRecords(self._topics[topic_index], offsets, last_offset, count) if count else None
 
 
-class InputSearch(Enum):
+class InputStatus(Enum):
     """The result of searching for a decision's input record."""
 
-    NEXT = auto()
+    FOUND = auto()
     DELETED = auto()
-    DECIDED = auto()
+    ALREADY_CONSUMED = auto()
     """An earlier decision consumed or skipped this offset."""
-    NOWHERE = auto()
-    NO_INPUT = auto()
+    MISSING = auto()
+    WRONG_TOPIC_PARTITION = auto()
 
 
 class FoldInput(NamedTuple):
     """An input record, decoded for replay."""
 
-    number: int
+    topic_index: int
     record: LogRecord
     event: Event | None
     call_id: str
     """Taken from the event, or from the record key if the value is undecodable."""
-    in_its_partition: bool
+    is_routed_correctly: bool
 
-    def fold_again(self, partition: Partition, logged: Decision) -> Decision:
+    def replay(self, partition: Partition, logged: Decision) -> Decision:
         """Decide the record again under the logged decision's rules version."""
-        at, event_id = logged.input, "" if self.event is None else self.event.event_id
-        if at.event_id != event_id:
-            at = replace(at, event_id=event_id)
-        return partition.replay_decision(logged, self.event, self.record.key, self.call_id, self.in_its_partition, at)
+        position, event_id = logged.input, "" if self.event is None else self.event.event_id
+        if position.event_id != event_id:
+            position = replace(position, event_id=event_id)
+        return partition.replay_decision(
+            logged, self.event, self.record.key, self.call_id, self.is_routed_correctly, position
+        )
 
 
-class Answered(NamedTuple):
+class InputMatch(NamedTuple):
     """A decision's input record. `fold_input` is set only if `status` is FOUND."""
 
-    place: InputSearch
-    said: FoldInput | None = None
-    skipped: Skipped | None = None
+    status: InputStatus
+    fold_input: FoldInput | None = None
+    skipped: SkippedRecords | None = None
     """Records before it that have no decision."""
 
 
-class Walk:
+class InputMatcher:
     """Finds the inputs of one partition's decisions, which must be supplied in seq order."""
 
     def __init__(
         self,
-        number: int,
-        facts: TopicFacts,
-        inputs: Inputs,
+        partition_id: int,
+        topic_metadata: TopicFacts,
+        inputs: InputCursors,
         decoders: Sequence[EventDecoder],
         *,
-        doubts_undecodable: bool = False,
+        recheck_undecodable: bool = False,
     ) -> None:
         """By default a logged UNDECODABLE verdict is trusted, since the schema may have been registered later.
 
         With `recheck_undecodable` it is verified if the record uses the schema bundled with that rules version.
         """
-        self._number, self._facts, self._decoders = number, facts, decoders
-        self._doubts_undecodable = doubts_undecodable
+        self._partition_id, self._topic_metadata, self._decoders = partition_id, topic_metadata, decoders
+        self._recheck_undecodable = recheck_undecodable
         self.inputs = inputs
 
-    def answer(self, decision: Decision) -> Answered:
+    def match(self, decision: Decision) -> InputMatch:
         """Advance to the decision's input record. Do not pass REPAIRED decisions."""
-        at, inputs = decision.input, self.inputs
-        number = self.number_of(at)
-        if number is None:
-            return Answered(InputSearch.NO_INPUT)
-        if 0 <= at.offset < inputs.next_offsets[number]:
-            return Answered(InputSearch.DECIDED)
-        if 0 <= at.offset < inputs.earliest[number]:
-            inputs.pass_by(number, at.offset)
-            return Answered(InputSearch.DELETED)
-        skipped = inputs.go_to(number, at.offset) if inputs.head_offset(number) != at.offset else None
-        if inputs.head_offset(number) != at.offset:
-            return Answered(InputSearch.NOWHERE, None, skipped)
-        record = inputs.take(number)
+        position, inputs = decision.input, self.inputs
+        topic_index = self.find_topic_index(position)
+        if topic_index is None:
+            return InputMatch(InputStatus.WRONG_TOPIC_PARTITION)
+        if 0 <= position.offset < inputs.next_offsets[topic_index]:
+            return InputMatch(InputStatus.ALREADY_CONSUMED)
+        if 0 <= position.offset < inputs.earliest_offsets[topic_index]:
+            inputs.skip_deleted(topic_index, position.offset)
+            return InputMatch(InputStatus.DELETED)
+        skipped = (
+            inputs.advance_to(topic_index, position.offset)
+            if inputs.peek_offset(topic_index) != position.offset
+            else None
+        )
+        if inputs.peek_offset(topic_index) != position.offset:
+            return InputMatch(InputStatus.MISSING, None, skipped)
+        record = inputs.consume(topic_index)
         assert record is not None
-        return Answered(InputSearch.NEXT, self._said(number, record, decision), skipped)
+        return InputMatch(InputStatus.FOUND, self._decode_input(topic_index, record, decision), skipped)
 
-    def number_of(self, at: Input) -> int | None:
+    def find_topic_index(self, position: Input) -> int | None:
         """Return the topic's index, or None if `position` is not in an input of this partition."""
-        topics = self._facts.input_topics
-        return topics.index(at.topic) if at.topic in topics and at.partition == self._number else None
+        topics = self._topic_metadata.input_topics
+        return (
+            topics.index(position.topic)
+            if position.topic in topics and position.partition == self._partition_id
+            else None
+        )
 
-    def look_up(self, topic: str, offset: int) -> FoldInput | None:
+    def fetch_input(self, topic: str, offset: int) -> FoldInput | None:
         """Read and decode one record without moving the cursors."""
-        number = self._facts.input_topics.index(topic)
-        record = self.inputs.look_up(number, offset)
-        return None if record is None else self._said(number, record, None)
+        topic_index = self._topic_metadata.input_topics.index(topic)
+        record = self.inputs.fetch_record(topic_index, offset)
+        return None if record is None else self._decode_input(topic_index, record, None)
 
-    def _said(self, number: int, record: LogRecord, decision: Decision | None) -> FoldInput:
-        event = self._decoders[number](record.key, record.value)
-        if decision is not None and decision.reason is Reason.UNDECODABLE and not self._is_judged(record, decision):
+    def _decode_input(self, topic_index: int, record: LogRecord, decision: Decision | None) -> FoldInput:
+        event = self._decoders[topic_index](record.key, record.value)
+        if (
+            decision is not None
+            and decision.reason is Reason.UNDECODABLE
+            and not self._should_recheck(record, decision)
+        ):
             event = None
         call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
-        in_its_partition = lies_in(self._number, record.key, self._facts.partition_count)
-        return FoldInput(number, record, event, call_id, in_its_partition)
+        is_routed_correctly = lies_in(self._partition_id, record.key, self._topic_metadata.partition_count)
+        return FoldInput(topic_index, record, event, call_id, is_routed_correctly)
 
-    def _is_judged(self, record: LogRecord, decision: Decision) -> bool:
-        number = self._facts.input_topics.index(decision.input.topic)
-        return self._doubts_undecodable and (record.value or b"")[:FRAME_BYTES] == _frame_in(
-            decision.rules_version, number
+    def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
+        topic_index = self._topic_metadata.input_topics.index(decision.input.topic)
+        return self._recheck_undecodable and (record.value or b"")[:FRAME_BYTES] == _get_input_frame(
+            decision.rules_version, topic_index
         )
 
 
-_REGISTRY_ID = slice(1, 5)
+_REGISTRY_ID_SLICE = slice(1, 5)
 
 
 @cache
-def _frame_in(rules_version: int, number: int) -> bytes:
+def _get_input_frame(rules_version: int, topic_index: int) -> bytes:
     """Return the schema header that every processor of this rules version could decode on the topic."""
-    return frame(schema_in(rules_version, tuple(EVENT_SCHEMAS.values())[number]))
+    return frame(schema_in(rules_version, tuple(EVENT_SCHEMAS.values())[topic_index]))
 
 
 @cache
-def _own_frames() -> frozenset[bytes]:
+def _get_bundled_frames() -> frozenset[bytes]:
     return frozenset(map(frame, (*schema_names(), *earlier_schema_names())))
 
 
-def unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | None:
+def describe_unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | None:
     """Return the fingerprint or registry id of the value's schema if it cannot be found, otherwise None.
 
     Raises ClusterError if the schema source is unavailable.
     """
-    if value is None or value[:FRAME_BYTES] in _own_frames():
+    if value is None or value[:FRAME_BYTES] in _get_bundled_frames():
         return None
     if value[:2] == SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
-        named = value[2:FRAME_BYTES]
-        return None if lookup.by_fingerprint(named) is not None else f"fingerprint {fingerprint_key(named)}"
-    if value[:1] == CONFLUENT_MAGIC and len(value) >= _REGISTRY_ID.stop:
-        number = int.from_bytes(value[_REGISTRY_ID], "big")
-        return None if lookup.by_registry_id(number) is not None else f"id {number} of the schema registry"
+        fingerprint = value[2:FRAME_BYTES]
+        return None if lookup.by_fingerprint(fingerprint) is not None else f"fingerprint {fingerprint_key(fingerprint)}"
+    if value[:1] == CONFLUENT_MAGIC and len(value) >= _REGISTRY_ID_SLICE.stop:
+        schema_id = int.from_bytes(value[_REGISTRY_ID_SLICE], "big")
+        return None if lookup.by_registry_id(schema_id) is not None else f"id {schema_id} of the schema registry"
     return None

@@ -112,7 +112,7 @@ class RandomLog:
 
     def audit(self):
         check = SnapshotChecker()
-        runs = DecisionReader(self.log, TOPIC, DECODER).runs(self.log.bounds(TOPIC))
+        runs = DecisionReader(self.log, TOPIC, DECODER).read_runs(self.log.bounds(TOPIC))
         faults = [check.check_transaction(run.decisions, run.decisions[-1].decision.checkpoint) for run in runs]
         return list(filter(None, faults))
 
