@@ -67,7 +67,7 @@ def options_for(promise: Promise) -> str:
     """The fewest options of `explore` with which the protocol relies on a promise."""
     for idempotent in (False, True):
         for orphans in Orphans.REPORT, Orphans.COMPENSATE:
-            if promise in ExplorationSettings(orphans=orphans, idempotent=idempotent).relied_on():
+            if promise in ExplorationSettings(orphans=orphans, idempotent=idempotent).required_promises():
                 needed = [f"`--orphans {orphans}`"] if orphans is Orphans.COMPENSATE else []
                 return " and ".join([*needed, *(["`--idempotent`"] if idempotent else [])])
     raise ValueError(f"no options of explore rely on {promise}")

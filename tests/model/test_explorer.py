@@ -13,16 +13,16 @@ import pytest
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Orphans, Policy, Reason
 from epochfence.simulation.exploration_report import (
-    ALWAYS,
-    NEED_HOSTILE,
-    diagram,
+    HOSTILE_ONLY_ROWS,
+    SAFETY_PROPERTIES,
     expected_rows,
-    is_good,
+    has_passed,
     missing_rows,
-    trace_lines,
+    render_diagram,
+    to_trace_lines,
 )
-from epochfence.simulation.explorer import Explored, Explorer
-from epochfence.simulation.independence import explore_two
+from epochfence.simulation.explorer import ExplorationResult, Explorer
+from epochfence.simulation.independence import explore_two_calls
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import from_file
@@ -34,7 +34,7 @@ REPORT, CLEAN_UP = Orphans.REPORT, Orphans.COMPENSATE
 
 
 @cache
-def explored_whole(settings: ExplorationSettings) -> Explored:
+def explored_whole(settings: ExplorationSettings) -> ExplorationResult:
     """An exploration to its end, once for all tests. They may not change it."""
     return Explorer(settings).run()
 
@@ -65,8 +65,8 @@ def test_every_property_holds_in_every_state(settings: ExplorationSettings, stat
     assert explored.complete
     assert (explored.states, explored.depth) == (states, depth)
     assert missing_rows(explored) == []
-    assert explored.rows - {0} == expected_rows(settings)
-    assert is_good(explored)
+    assert explored.covered_rows - {0} == expected_rows(settings)
+    assert has_passed(explored)
 
 
 def test_all_rows_are_reached_by_one_exploration_or_another() -> None:
@@ -76,9 +76,9 @@ def test_all_rows_are_reached_by_one_exploration_or_another() -> None:
 
 def test_an_exploration_that_reaches_too_little_is_not_good() -> None:
     whole = explored_whole(PINNED[0][0])
-    explored = replace(whole, rows=whole.rows - {23})
+    explored = replace(whole, covered_rows=whole.covered_rows - {23})
     assert missing_rows(explored) == [23]
-    assert not is_good(explored)
+    assert not has_passed(explored)
 
 
 NEEDED = [
@@ -86,7 +86,7 @@ NEEDED = [
         policy, orphans, deliveries=2 if promise is Promise.STARTED_ONCE else 1, duplicates=0, broken=promise
     )
     for policy, orphans in product((COMPENSATE, REPLAY), (REPORT, CLEAN_UP))
-    for promise in ExplorationSettings(policy, orphans).relied_on()
+    for promise in ExplorationSettings(policy, orphans).required_promises()
 ]
 
 
@@ -95,9 +95,9 @@ def test_each_promise_is_needed(settings: ExplorationSettings) -> None:
     found = explored_whole(settings).counterexample
     assert found is not None
     if settings.broken is Promise.IDEMPOTENT_SKIP:
-        assert "double compensation" in found.why
+        assert "double compensation" in found.violation
     else:
-        assert "and the call is not unsettled" in found.why
+        assert "and the call is not unsettled" in found.violation
 
 
 def test_every_promise_is_broken_somewhere() -> None:
@@ -109,7 +109,7 @@ def test_the_first_counterexample_is_a_shortest_one() -> None:
     settings = ExplorationSettings(broken=Promise.FINAL)
     found = explored_whole(settings).counterexample
     assert found is not None
-    assert [step.what for step in found.steps] == [
+    assert [step.description for step in found.steps] == [
         "ToolCall",
         "Timeout DEADLINE, epoch 1",
         "starts the call of epoch 1",
@@ -128,12 +128,12 @@ def test_a_counterexample_is_a_trace_that_decides_alike(settings: ExplorationSet
     found = explored_whole(settings).counterexample
     assert found is not None
     fold = LineFold(Parameters())
-    decided = [fold.decide(line) for line in trace_lines(found)]
-    told = [step.step for step in found.steps if step.step is not None]
+    decided = [fold.decide(line) for line in to_trace_lines(found)]
+    told = [step.fold_result for step in found.steps if step.fold_result is not None]
     assert [(d.verdict, d.dispatch is None) for d in decided] == [
-        (step.said.split()[0], step.dispatch is None) for step in told
+        (step.summary.split()[0], step.dispatch is None) for step in told
     ]
-    drawn = diagram(found)
+    drawn = render_diagram(found)
     assert drawn.startswith("sequenceDiagram\n")
     assert drawn.count("->>processor:") == len(decided)
 
@@ -143,7 +143,7 @@ def test_simulate_runs_every_counterexample(settings: ExplorationSettings) -> No
     """The log of it keeps every property: the world is what contradicts it. A double compensation is named in it."""
     found = explored_whole(settings).counterexample
     assert found is not None
-    lines = trace_lines(found)
+    lines = to_trace_lines(found)
     ran = simulate(from_file("counterexample", lines))
     assert len(ran.decisions) == len(lines)
     assert not ran.not_events
@@ -158,17 +158,17 @@ def test_bounds_cut_off_and_say_so() -> None:
         assert not explored.complete
         assert explored.counterexample is None
         assert explored.states < PINNED[0][1]
-        assert is_good(explored)
-    assert Explorer(settings).run(max_steps=5).levels == explored_whole(settings).levels[:6]
+        assert has_passed(explored)
+    assert Explorer(settings).run(max_steps=5).states_per_depth == explored_whole(settings).states_per_depth[:6]
 
 
 def test_hostile_events_reach_the_rows_that_the_honest_do_not() -> None:
     honest = Explorer(ExplorationSettings(epochs=2, deliveries=1)).run()
-    assert explored_whole(PINNED[5][0]).rows - honest.rows == NEED_HOSTILE
+    assert explored_whole(PINNED[5][0]).covered_rows - honest.covered_rows == HOSTILE_ONLY_ROWS
 
 
 def test_two_calls_do_not_touch_each_other() -> None:
-    found = explore_two(ExplorationSettings(epochs=2, deliveries=1, duplicates=0), max_steps=9)
+    found = explore_two_calls(ExplorationSettings(epochs=2, deliveries=1, duplicates=0), max_steps=9)
     assert found.broken is None
     assert (found.states, found.expected, found.depth) == (13_616, 13_616, 9)
 
@@ -183,7 +183,9 @@ def test_explore_prints_what_it_did() -> None:
     assert lines[0].startswith("EXPLORE policy=COMPENSATE orphans=REPORT ")
     assert lines[2].endswith(": every state within the bounds")
     assert lines[3].startswith("time=")
-    assert [line for line in lines if line.startswith("PROPERTY")] == [f"PROPERTY OK: {text}" for text in ALWAYS]
+    assert [line for line in lines if line.startswith("PROPERTY")] == [
+        f"PROPERTY OK: {text}" for text in SAFETY_PROPERTIES
+    ]
 
 
 def test_a_counterexample_is_written_as_a_trace_and_a_diagram(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from epochfence.protocol.fold import fold
 from epochfence.protocol.invariants import InvariantError
 from epochfence.protocol.vocabulary import Orphans
-from epochfence.simulation.exploration_report import trace_lines
+from epochfence.simulation.exploration_report import to_trace_lines
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import NamedTrace, from_file
@@ -51,7 +51,7 @@ def test_a_counterexample_in_the_log_is_a_trace_that_goes_red(name: str) -> None
     with in_place(next(mutant for mutant in FOLD if mutant.name == name)):
         found = Explorer(ExplorationSettings(orphans=Orphans.COMPENSATE, deliveries=1)).run().counterexample
         assert found is not None
-        trace = from_file("counterexample", trace_lines(found))
+        trace = from_file("counterexample", to_trace_lines(found))
         red = what_is_wrong(trace)
     assert red is not None
     assert what_is_wrong(trace) is None

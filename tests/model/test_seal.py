@@ -19,18 +19,24 @@ from epochfence.errors import UsageError
 from epochfence.protocol.seal import Seal as ProductSeal
 from epochfence.protocol.seal import SealHead as ProductHead
 from epochfence.simulation.seal_model import (
-    ALL,
+    ALL_RULES,
+    INITIAL_CHECKPOINT,
     PARTITIONS,
-    START,
     ModelCluster,
     ModelDecision,
-    Readers,
+    ModelSlot,
+    ReaderChecks,
     RefusedError,
-    Rules,
-    Slot,
+    SealRules,
     WrongError,
 )
-from epochfence.simulation.seal_orders import ArrivalOrder, Race, SlotHistory, every_order, failures
+from epochfence.simulation.seal_orders import (
+    FaultSchedule,
+    LateEndTxnScenario,
+    RebalanceScenario,
+    iter_failures,
+    iter_schedules,
+)
 from tests.support.independent.seal import Head, Seal
 
 PART = 29
@@ -38,16 +44,16 @@ PART = 29
 RACES = range(400)
 
 
-def orders() -> list[ArrivalOrder]:
-    return list(every_order())[::PART]
+def orders() -> list[FaultSchedule]:
+    return list(iter_schedules())[::PART]
 
 
-def stories(rules: Rules = ALL, **given: Any) -> Iterator[SlotHistory]:
-    return (SlotHistory(order, rules, **given) for order in orders())
+def stories(rules: SealRules = ALL_RULES, **given: Any) -> Iterator[LateEndTxnScenario]:
+    return (LateEndTxnScenario(order, rules, **given) for order in orders())
 
 
-def races(rules: Rules = ALL) -> Iterator[Race]:
-    return (Race(seed, rules) for seed in RACES)
+def races(rules: SealRules = ALL_RULES) -> Iterator[RebalanceScenario]:
+    return (RebalanceScenario(seed, rules) for seed in RACES)
 
 
 def take(seal: Seal[ModelDecision], decision: ModelDecision) -> list[ModelDecision]:
@@ -57,7 +63,7 @@ def take(seal: Seal[ModelDecision], decision: ModelDecision) -> list[ModelDecisi
     return seal.take(decision, decision.seq, checkpoint.chain, checkpoint.continues)
 
 
-def without(*names: str) -> Rules:
+def without(*names: str) -> SealRules:
     """The readers use the judge's seal, from which the rules `void` and `continues` can be removed."""
 
     def reader(head):
@@ -68,7 +74,7 @@ def without(*names: str) -> Rules:
             seal.counts = lambda continues: True
         return partial(take, seal)
 
-    return ALL._replace(reader=reader, **dict.fromkeys(set(names) - {"void", "continues"}, False))
+    return ALL_RULES._replace(reader_factory=reader, **dict.fromkeys(set(names) - {"void", "continues"}, False))
 
 
 def test_the_explorer_tries_the_seal_that_runs_in_production(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +103,7 @@ def test_a_program_calls_the_verbs_function_as_in_0_1_0(capsys: pytest.CaptureFi
 
 def test_nothing_is_lost_or_doubled_wherever_the_request_arrives() -> None:
     for order in orders():
-        SlotHistory(order).run()
+        LateEndTxnScenario(order).run()
 
 
 def test_a_slot_that_stood_still_decides_nothing_of_what_it_has_lost() -> None:
@@ -120,30 +126,30 @@ def test_a_slot_that_stood_still_decides_nothing_of_what_it_has_lost() -> None:
     ],
 )
 def test_without_a_rule_some_order_goes_wrong(left_out: str, found: str) -> None:
-    assert found in failures(stories(without(left_out)))
+    assert found in iter_failures(stories(without(left_out)))
 
 
 def test_the_offsets_are_needed_first_and_last() -> None:
     """Sent once, they are committed by the late request, and nothing is left that fences a slot."""
-    assert any(failures(races(without("offsets_first_and_last"))))
+    assert any(iter_failures(races(without("offsets_first_and_last"))))
 
 
 def test_a_checkpoint_that_names_the_one_before_protects_readers_from_a_slot_that_breaks_a_rule() -> None:
     """It goes on from what it had in memory; here only the readers judge."""
 
-    def judged_by_readers(rules: Rules) -> Iterator[SlotHistory]:
+    def judged_by_readers(rules: SealRules) -> Iterator[LateEndTxnScenario]:
         for story in stories(rules):
-            story.readers.compare = lambda slot, readers=story.readers: readers.look()  # type: ignore[method-assign]
+            story.readers.check_slot_state = lambda slot, readers=story.readers: readers.poll()  # type: ignore[method-assign]
             yield story
 
     doubled = "an input is decided twice or never"
-    assert doubled not in set(failures(judged_by_readers(without("read_again"))))
-    assert doubled in failures(judged_by_readers(without("read_again", "continues")))
+    assert doubled not in set(iter_failures(judged_by_readers(without("read_again"))))
+    assert doubled in iter_failures(judged_by_readers(without("read_again", "continues")))
 
 
 def test_a_cluster_that_takes_writes_without_asking_may_leave_a_transaction_open_for_ever() -> None:
     """So transaction.partition.verification.enable stays on."""
-    assert "a transaction that nobody ends is open for ever" in failures(stories(verifies=False))
+    assert "a transaction that nobody ends is open for ever" in iter_failures(stories(verifies_partitions=False))
 
 
 # ---- decisions that are really lost ------------------------------------------------------------------------------
@@ -158,12 +164,12 @@ def lose(cluster: ModelCluster, number: str, transactions: int) -> None:
             log.pop()
 
 
-def decided(rules: Rules, *transactions: tuple[tuple[int, int], str]) -> ModelCluster:
+def decided(rules: SealRules, *transactions: tuple[tuple[int, int], str]) -> ModelCluster:
     cluster = ModelCluster()
-    slot = Slot(cluster, rules)
+    slot = ModelSlot(cluster, rules)
     for counts, tables in transactions:
-        for step in slot.steps(slot.transaction(counts, tables), "up", "first"):
-            slot.do(*step)
+        for step in slot.plan_requests(slot.prepare_writes(counts, tables), "up", "first"):
+            slot.send_request(*step)
     return cluster
 
 
@@ -171,29 +177,29 @@ ONE_EACH = (1, 1), ""
 
 
 def test_a_start_refuses_where_decisions_are_lost() -> None:
-    for rules in (ALL, without("refuse_a_loss")):
+    for rules in (ALL_RULES, without("refuse_a_loss")):
         cluster = decided(rules, ONE_EACH, ONE_EACH, ONE_EACH)
-        readers = Readers(cluster, rules)
-        readers.look()
+        readers = ReaderChecks(cluster, rules)
+        readers.poll()
         lose(cluster, "1", 2)
-        if rules == ALL:
+        if rules == ALL_RULES:
             with pytest.raises(RefusedError, match="lost"):
-                Slot(cluster, rules)
+                ModelSlot(cluster, rules)
             continue
-        slot = Slot(cluster, rules)
-        cluster.markers += 1
+        slot = ModelSlot(cluster, rules)
+        cluster.marker_count += 1
         with pytest.raises(WrongError, match="counts no more"):
-            readers.compare(slot)
+            readers.check_slot_state(slot)
 
 
 def test_the_loss_of_the_very_newest_transaction_is_told_once_the_table_was_written_after_it() -> None:
-    cluster = decided(ALL, ONE_EACH, ONE_EACH)
+    cluster = decided(ALL_RULES, ONE_EACH, ONE_EACH)
     lose(cluster, "1", 1)
-    Slot(cluster, ALL)  # a known limit
-    cluster = decided(ALL, ONE_EACH, ONE_EACH, ((0, 0), "01"))
+    ModelSlot(cluster, ALL_RULES)  # a known limit
+    cluster = decided(ALL_RULES, ONE_EACH, ONE_EACH, ((0, 0), "01"))
     lose(cluster, "1", 1)
     with pytest.raises(RefusedError, match="lost"):
-        Slot(cluster, ALL)
+        ModelSlot(cluster, ALL_RULES)
 
 
 # ---- the product reads as the model does -------------------------------------------------------------------------
@@ -203,7 +209,7 @@ def as_the_product_reads(
     log: list[ModelDecision],
 ) -> tuple[list[ModelDecision], list[ModelDecision], list[ModelDecision]]:
     """(what counts, what is void, what is not sealed yet)"""
-    seal: ProductSeal[ModelDecision] = ProductSeal(ProductHead(0, START.chain))  # type: ignore[arg-type]
+    seal: ProductSeal[ModelDecision] = ProductSeal(ProductHead(0, INITIAL_CHECKPOINT.chain))  # type: ignore[arg-type]
     sealed: list[ModelDecision] = []
     for decision in log:
         checkpoint: Any = decision.checkpoint
@@ -217,7 +223,7 @@ def as_the_product_reads(
 def as_the_model_reads(
     log: list[ModelDecision],
 ) -> tuple[list[ModelDecision], list[ModelDecision], list[ModelDecision]]:
-    seal: Seal[ModelDecision] = Seal(Head(0, START.chain))
+    seal: Seal[ModelDecision] = Seal(Head(0, INITIAL_CHECKPOINT.chain))
     sealed = [one for decision in log for one in take(seal, decision)]
     return sealed, seal.void, seal.run
 
@@ -225,11 +231,14 @@ def as_the_model_reads(
 def test_the_product_counts_the_same_decisions() -> None:
     """Also in logs that only slots without the rules leave behind, and where decisions are lost."""
     chance, void, unsealed = Random(1), 0, 0
-    everything: list[SlotHistory | Race] = [*stories(without("read_again")), *races(without("offsets_first_and_last"))]
+    everything: list[LateEndTxnScenario | RebalanceScenario] = [
+        *stories(without("read_again")),
+        *races(without("offsets_first_and_last")),
+    ]
     for story in everything:
-        list(failures([story]))
+        list(iter_failures([story]))
         for number in PARTITIONS:
-            log = story.cluster.visible("decisions" + number)
+            log = story.cluster.read_committed("decisions" + number)
             read = as_the_model_reads(log)
             assert as_the_product_reads(log) == read
             void, unsealed = void + bool(read[1]), unsealed + bool(read[2])

@@ -22,7 +22,7 @@ from epochfence.protocol.events import Compensation, Event, Input, Result, Timeo
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import MAX_REMEMBERED_ORPHANS, CallRecord
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Outcome, Policy, Reason, Status, Verdict
-from epochfence.simulation.properties import check
+from epochfence.simulation.properties import check_properties
 from tests.support.logs.builders import call, compensation, result, timeout
 
 pytestmark = pytest.mark.once
@@ -213,7 +213,7 @@ class FoldMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """What was committed, read as a log by somebody who knows none of the fold."""
         said = [*self.committed, *(said for _, _, said in self.pending)]
-        assert check([each.event for each in said], [each.decision for each in said], MAX_BODY_BYTES) == []
+        assert check_properties([each.event for each in said], [each.decision for each in said], MAX_BODY_BYTES) == []
 
 
 def contents(partition: Partition) -> Any:

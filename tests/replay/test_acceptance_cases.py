@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from epochfence.simulation.simulate import as_json, simulate
-from epochfence.simulation.traces import ALL, named
+from epochfence.simulation.traces import ALL_TRACES, get_trace
 from tests.support.processes.verbs import environment
 
 ROOT = Path(__file__).parents[2]
@@ -44,11 +44,11 @@ def test_fold(case: dict[str, Any]) -> None:
 
 @each_case
 def test_the_built_in_trace_of_that_name_comes_out_the_same(case: dict[str, Any]) -> None:
-    run = as_json(simulate(named(case["name"])))
+    run = as_json(simulate(get_trace(case["name"])))
     assert_came_out(run["fenced"], case["decisions"])
     assert run["property"] == "OK"
 
 
 def test_every_case_is_a_built_in_trace() -> None:
-    assert {case["name"] for case in CASES} <= {trace.name for trace in ALL}
+    assert {case["name"] for case in CASES} <= {trace.name for trace in ALL_TRACES}
     assert len(CASES) == 23

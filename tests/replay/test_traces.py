@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.simulation.traces import ALL, EIGHT, THREE_QUESTIONS, named
+from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, FAQ_TRACES, get_trace
 from tests.support.processes.verbs import environment
 
 
@@ -40,7 +40,7 @@ def test_the_eight() -> None:
     assert (run.returncode, run.stderr) == (0, "")
     assert run.stdout.endswith("failed=0 / 8\n")
     printed = blocks(run.stdout)
-    assert list(printed) == [trace.name for trace in EIGHT]
+    assert list(printed) == [trace.name for trace in DEFAULT_TRACES]
     assert all(lines[2] == "PROPERTY OK" for lines in printed.values())
     assert printed["late_success_after_compensate"][1].startswith("naive_broken=True ")
     assert printed["happy_success"][1].startswith("naive_broken=False ")
@@ -72,14 +72,14 @@ ANSWERS = {
 def test_all() -> None:
     run = simulate("--all")
     assert run.returncode == 0
-    assert run.stdout.endswith(f"failed=0 / {len(ALL)}\n")
+    assert run.stdout.endswith(f"failed=0 / {len(ALL_TRACES)}\n")
     printed = blocks(run.stdout)
-    assert list(printed) == [trace.name for trace in ALL]
-    assert [trace.name for trace in ALL[8:11]] == list(ANSWERS) == [trace.name for trace in THREE_QUESTIONS]
+    assert list(printed) == [trace.name for trace in ALL_TRACES]
+    assert [trace.name for trace in ALL_TRACES[8:11]] == list(ANSWERS) == [trace.name for trace in FAQ_TRACES]
     snapshots = {name: lines[0].removeprefix("fenced=").split(" | ") for name, lines in printed.items()}
     assert {name: snapshots[name][-1] for name in STANDS_LAST} == STANDS_LAST
     assert {name: (number, snapshots[name][number]) for name, (number, _) in ANSWERS.items()} == ANSWERS
-    for trace in ALL:
+    for trace in ALL_TRACES:
         assert len(snapshots[trace.name]) == len(trace.lines)
 
 
@@ -100,14 +100,14 @@ def test_the_control_goes_red_on_the_ghost_write() -> None:
 def test_the_exit_code_is_the_number_of_failed_traces() -> None:
     run = simulate("--control", "no-fence")
     red = [name for name, lines in blocks(run.stdout).items() if lines[2] != "PROPERTY OK"]
-    assert red == [trace.name for trace in EIGHT if any(b'"timeout"' in line for line in trace.lines)][:-1]
+    assert red == [trace.name for trace in DEFAULT_TRACES if any(b'"timeout"' in line for line in trace.lines)][:-1]
     assert run.returncode == len(red) == 5
     assert run.stdout.endswith("failed=5 / 8\n")
 
 
 def test_a_trace_of_ones_own(tmp_path: Path) -> None:
     file = tmp_path / "mine.jsonl"
-    file.write_bytes(b"\n".join(named("late_success_after_compensate").lines) + b"\n")
+    file.write_bytes(b"\n".join(get_trace("late_success_after_compensate").lines) + b"\n")
     green = simulate("--trace-file", str(file))
     assert (green.returncode, green.stderr) == (0, "")
     assert blocks(green.stdout)["mine.jsonl"][1:] == [
@@ -124,7 +124,7 @@ MISTYPED = b'{"type": "timeout", "call_id": "7", "epoch": 1, "caus": "DEADLINE"}
 
 def test_a_typo_is_no_green_trace(tmp_path: Path) -> None:
     file = tmp_path / "mine.jsonl"
-    file.write_bytes(b"\n".join([named("happy_success").lines[0], MISTYPED, *[b"{}"] * 2]))
+    file.write_bytes(b"\n".join([get_trace("happy_success").lines[0], MISTYPED, *[b"{}"] * 2]))
     run = simulate("--trace-file", str(file))
     assert (run.returncode, run.stdout) == (2, "")
     assert run.stderr == (
@@ -136,7 +136,7 @@ def test_a_typo_is_no_green_trace(tmp_path: Path) -> None:
 
 def test_a_trace_that_is_about_poison_says_so(tmp_path: Path) -> None:
     file = tmp_path / "mine.jsonl"
-    good, answer = named("happy_success").lines
+    good, answer = get_trace("happy_success").lines
     file.write_bytes(good + b"\n" + answer.replace(b'"epoch"', b'"epochs"') + b"\n" + answer)
     run = simulate("--trace-file", str(file), "--allow-undecodable")
     assert run.returncode == 0

@@ -8,19 +8,19 @@ import pytest
 
 from epochfence.simulation.policies import (
     Approach,
-    CallDraw,
-    Measured,
-    Shape,
+    CallSample,
+    PolicyMetrics,
     SimulatedToolRun,
     SimulatedUndo,
+    WorkloadProfile,
+    compare_policies,
+    format_policy_name,
+    generate_workload,
     measure,
-    named,
-    side_by_side,
-    workload,
 )
 from tests.support.processes.verbs import run_verb
 
-SHAPE = Shape()
+SHAPE = WorkloadProfile()
 PINNED = [
     (32, 13, 0, 1000, 41, 0, 0, 433, 2000, 2000),
     (0, 0, 0, 1000, 74, 33, 0, 493, 2433, 2801),
@@ -29,28 +29,28 @@ PINNED = [
     (0, 0, 0, 1000, 0, 0, 7, 491, 6035, 48543),
 ]
 FIRST = (
-    SimulatedToolRun(effect_after_ms=545, answer_after_ms=44, fails=False, lost=False, duplicated=False),
-    SimulatedToolRun(effect_after_ms=485, answer_after_ms=27, fails=False, lost=False, duplicated=False),
+    SimulatedToolRun(effect_after_ms=545, result_after_ms=44, fails=False, lost=False, duplicated=False),
+    SimulatedToolRun(effect_after_ms=485, result_after_ms=27, fails=False, lost=False, duplicated=False),
 )
 
 
 @pytest.fixture(scope="module")
-def measured() -> dict[str, Measured]:
-    return {named(one): one for one in side_by_side(7, 1_000)}
+def measured() -> dict[str, PolicyMetrics]:
+    return {format_policy_name(one): one for one in compare_policies(7, 1_000)}
 
 
-def test_a_seed_is_a_whole_run(measured: dict[str, Measured]) -> None:
+def test_a_seed_is_a_whole_run(measured: dict[str, PolicyMetrics]) -> None:
     """Pinned: a change here changes what every printed table said."""
     assert [tuple(one)[3:] for one in measured.values()] == PINNED
-    assert workload(7, 3, SHAPE)[0].executions[:2] == FIRST
-    assert workload(7, 3, SHAPE) != workload(8, 3, SHAPE)
+    assert generate_workload(7, 3, SHAPE)[0].executions[:2] == FIRST
+    assert generate_workload(7, 3, SHAPE) != generate_workload(8, 3, SHAPE)
 
 
 def test_fewer_calls_are_the_first_of_more() -> None:
-    assert workload(7, 50, SHAPE)[:10] == workload(7, 10, SHAPE)
+    assert generate_workload(7, 50, SHAPE)[:10] == generate_workload(7, 10, SHAPE)
 
 
-def test_the_described_trade_off_agrees_with_the_measurement(measured: dict[str, Measured]) -> None:
+def test_the_described_trade_off_agrees_with_the_measurement(measured: dict[str, PolicyMetrics]) -> None:
     last, reject = measured["last writer"], measured["reject and compensate"]
     honoured, ignored = measured["replay, tool honours its key"], measured["replay, tool ignores its key"]
     wait = measured["wait"]
@@ -75,8 +75,8 @@ def test_the_described_trade_off_agrees_with_the_measurement(measured: dict[str,
 
 def one_call(
     *executions: SimulatedToolRun, compensations: tuple[SimulatedUndo, ...] = (SimulatedUndo(100, False),)
-) -> CallDraw:
-    return CallDraw(0, executions, compensations)
+) -> CallSample:
+    return CallSample(0, executions, compensations)
 
 
 QUICK = SimulatedToolRun(400, 20, False, False, False)
@@ -85,7 +85,7 @@ LATE_EFFECT = SimulatedToolRun(5_000, 20, False, False, False)
 LOST = SimulatedToolRun(400, 20, False, True, False)
 
 
-def of(draw: CallDraw, approach: Approach, honours_key: bool = True) -> Measured:
+def of(draw: CallSample, approach: Approach, honours_key: bool = True) -> PolicyMetrics:
     return measure([draw], SHAPE, approach, honours_key)
 
 
@@ -139,9 +139,9 @@ def test_the_verb_prints_its_seed_first_and_then_the_table() -> None:
     head, columns, *rows = done.stdout.decode().splitlines()
     assert head == "seed=7 calls=200"
     assert columns == "policy".ljust(35) + " ghosts contra double   tool  comp.  extra  open   p50    p99     max"
-    for row, one in zip(rows, side_by_side(7, 200), strict=False):
-        assert row.startswith(named(one))
-        assert row.removeprefix(named(one)).split() == [str(number) for number in tuple(one)[3:]]
+    for row, one in zip(rows, compare_policies(7, 200), strict=False):
+        assert row.startswith(format_policy_name(one))
+        assert row.removeprefix(format_policy_name(one)).split() == [str(number) for number in tuple(one)[3:]]
     assert all(len(line) <= 120 for line in done.stdout.splitlines())
 
 
@@ -149,8 +149,8 @@ def test_the_verb_as_json() -> None:
     done = run_verb("simulate", "--policies", "--calls", "20", "--json")
     told = json.loads(done.stdout)
     assert (told["seed"], told["calls"]) == (1, 20)
-    assert [one["approach"] for one in told["policies"]] == [one.approach for one in side_by_side(1, 20)]
-    assert told["policies"][0].keys() == set(Measured._fields)
+    assert [one["approach"] for one in told["policies"]] == [one.approach for one in compare_policies(1, 20)]
+    assert told["policies"][0].keys() == set(PolicyMetrics._fields)
 
 
 @pytest.mark.parametrize("more", [["--all"], ["--control", "no-fence"], ["--template"], ["--inject", "happy_success"]])

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.simulation.traces import named
+from epochfence.simulation.traces import get_trace
 from tests.support.processes.verbs import command_line, environment, start_verb
 
-CALL = named("happy_success").lines[0] + b"\n"
+CALL = get_trace("happy_success").lines[0] + b"\n"
 MANY = 3_000
 UNBUFFERED = pytest.mark.parametrize("unbuffered", ["", "1"])
 

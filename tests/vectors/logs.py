@@ -7,7 +7,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import build_ledger_request
 from epochfence.protocol.vocabulary import RULES_VERSION, Cause, Orphans, Outcome, Policy
-from epochfence.simulation.traces import ALL, EIGHT, NamedTrace, named
+from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, NamedTrace, get_trace
 from epochfence.wire.codec import encode_event, frame
 from epochfence.wire.jsonl import LineError, read_event
 from epochfence.wire.routing import partition_of
@@ -57,10 +57,10 @@ def of_trace(trace: NamedTrace, rules_version: int = RULES_VERSION) -> Recorder 
 
 def all_logs() -> Iterator[Recorder]:
     """Every history, the traces first."""
-    for trace in ALL:
+    for trace in ALL_TRACES:
         if (recorder := of_trace(trace)) is not None:
             yield recorder
-    for trace in (*EIGHT, named("reported_effect_is_compensated_again_by_an_operator")):
+    for trace in (*DEFAULT_TRACES, get_trace("reported_effect_is_compensated_again_by_an_operator")):
         if (recorder := of_trace(trace, rules_version=1)) is not None:
             yield recorder
     yield from (_reported_effects(), _rules_change())

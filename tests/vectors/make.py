@@ -14,7 +14,7 @@ from typing import Any
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Outcome
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.simulation.traces import ALL
+from epochfence.simulation.traces import ALL_TRACES
 from epochfence.wire.codec import frame
 from epochfence.wire.jsonl import to_json, write_decision
 from epochfence.wire.routing import partition_of
@@ -84,7 +84,7 @@ def _values() -> Iterator[dict[str, Any]]:
 
 
 def _folds() -> Iterator[dict[str, Any]]:
-    stories = [(trace.name, [line.decode() for line in trace.lines]) for trace in ALL]
+    stories = [(trace.name, [line.decode() for line in trace.lines]) for trace in ALL_TRACES]
     stories.append(("lines_that_are_no_events", list(BAD_LINES)))
     for rules_version, (name, lines) in product(range(1, RULES_VERSION + 1), stories):
         fold = LineFold(Parameters(rules_version=rules_version))

@@ -158,7 +158,7 @@ class _PartitionSimulation:
         self._result.decisions += 1
         if decision.event is EventType.NONE:
             return
-        if self._last_writer.hear(call_id, decision.event, decision.outcome).ghost:
+        if self._last_writer.apply(call_id, decision.event, decision.outcome).ghost:
             self._record_ghost_write(decided)
         if decision.status is Status.CANCELLED or decision.committed_by is CommittedBy.COMPENSATION:
             self._committed[call_id] = (decision.seq, NaiveState.RELEASED)

@@ -666,7 +666,7 @@ class _PartitionTally:
             self._record_late_result(call, tracked, decision)
         if (
             decision.event is not EventType.NONE
-            and self._last_writer.hear(decision.call_id, decision.event, decision.outcome).ghost
+            and self._last_writer.apply(decision.call_id, decision.event, decision.outcome).ghost
         ):
             _record_occurrence(self._ghost_writes, call, decided)
             if decision.verdict is Verdict.REJECT:

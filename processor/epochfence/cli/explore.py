@@ -16,13 +16,13 @@ import typer
 
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
-from epochfence.simulation.exploration_report import as_json, diagram, is_good, report, trace_lines
+from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
 from epochfence.simulation.explorer import Explorer
-from epochfence.simulation.independence import explore_two
+from epochfence.simulation.independence import explore_two_calls
 from epochfence.simulation.seal_orders import explore_seal
-from epochfence.simulation.world import WHAT_IS_PROMISED, ExplorationSettings, Promise
+from epochfence.simulation.world import PROMISE_DESCRIPTIONS, ExplorationSettings, Promise
 
-_PROMISES_HELP = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED.items())
+_PROMISES_HELP = "; ".join(f"{promise}: {text}" for promise, text in PROMISE_DESCRIPTIONS.items())
 
 
 def register(app: typer.Typer) -> None:
@@ -100,10 +100,10 @@ def explore(
         return
     result = Explorer(settings).run(steps, states)
     if result.counterexample is not None:
-        _write_if_requested(trace, b"".join(line + b"\n" for line in trace_lines(result.counterexample)))
-        _write_if_requested(diagram_file, diagram(result.counterexample).encode())
-    typer.echo(json.dumps(as_json(result)) if json_output else "\n".join(report(result)))
-    raise typer.Exit(0 if is_good(result) else 1)
+        _write_if_requested(trace, b"".join(line + b"\n" for line in to_trace_lines(result.counterexample)))
+        _write_if_requested(diagram_file, render_diagram(result.counterexample).encode())
+    typer.echo(json.dumps(as_json(result)) if json_output else "\n".join(format_report(result)))
+    raise typer.Exit(0 if has_passed(result) else 1)
 
 
 def _validate_seal_options(context: typer.Context) -> None:
@@ -139,8 +139,8 @@ def _build_settings(
         hostile=hostile,
         broken=None if broken_promise is None else Promise(broken_promise),
     )
-    if settings.broken is not None and settings.broken not in settings.relied_on():
-        required = ", ".join(settings.relied_on())
+    if settings.broken is not None and settings.broken not in settings.required_promises():
+        required = ", ".join(settings.required_promises())
         raise UsageError(
             f"with these options the protocol does not need the promise {broken_promise}. It needs: {required}"
         )
@@ -148,7 +148,7 @@ def _build_settings(
 
 
 def _run_two_calls(settings: ExplorationSettings, max_steps: int | None, max_states: int, json_output: bool) -> None:
-    result = explore_two(settings, max_steps, max_states)
+    result = explore_two_calls(settings, max_steps, max_states)
     if json_output:
         typer.echo(json.dumps({**asdict(result), "seconds": round(result.seconds, 3)}))
     else:

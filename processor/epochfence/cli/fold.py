@@ -75,9 +75,9 @@ def fold(
             decision = line_fold.decide(line)
             print_json(write_decision(decision, decided=False))
             is_event = decision.reason is not Reason.UNDECODABLE
-            if line_fold.wrong is not None:
+            if line_fold.last_error is not None:
                 problem = f"is rejected as {decision.reason}" if is_event else "is no event"
-                message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.wrong}"
+                message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.last_error}"
                 print(printable(message), file=sys.stderr)
             if not is_event:
                 undecodable_count += 1

@@ -14,18 +14,18 @@ import typer
 from epochfence.cli._streams import print_json
 from epochfence.cli.fold import RulesVersion, resolve_parameters
 from epochfence.errors import UsageError
-from epochfence.simulation.controls import WHAT_IS_WRONG, control_named
-from epochfence.simulation.policies import LEGEND, narrow, side_by_side, table
-from epochfence.simulation.simulate import TraceResult, as_json, report
+from epochfence.simulation.controls import CONTROL_DESCRIPTIONS, parse_control
+from epochfence.simulation.policies import LEGEND, compare_policies, format_narrow, format_table
+from epochfence.simulation.simulate import TraceResult, as_json, format_report
 from epochfence.simulation.simulate import simulate as run_trace
-from epochfence.simulation.traces import ALL, EIGHT, TEMPLATE, NamedTrace, from_chunks, named
+from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, TEMPLATE, NamedTrace, from_chunks, get_trace
 from epochfence.text.input import chunks_of
 from epochfence.text.printable import printable
 
 MAX_EXIT_CODE = 100
 """Exit codes wrap at 256, and shells use the codes above 125 themselves."""
 
-_CONTROLS_HELP = "; ".join(f"{control}: {description}" for control, description in WHAT_IS_WRONG.items())
+_CONTROLS_HELP = "; ".join(f"{control}: {description}" for control, description in CONTROL_DESCRIPTIONS.items())
 
 
 def register(app: typer.Typer) -> None:
@@ -87,7 +87,7 @@ def simulate(
         return
     broken_rule = None
     if control is not None:
-        broken_rule = control_named(control)
+        broken_rule = parse_control(control)
     traces = _select_traces(inject, trace_file, run_all, allow_undecodable)
     # Built-in traces have fixed expected results, so the user's settings apply only to --trace-file.
     parameters = resolve_parameters({"rules_version": rules_version}, use_settings=trace_file is not None)
@@ -105,7 +105,7 @@ def _print_runs(runs: list[TraceResult], json_output: bool) -> int:
         print_json(json.dumps(data, ensure_ascii=False).encode() + b"\n")
         return failed
     for run in runs:
-        typer.echo("\n".join(report(run)))
+        typer.echo("\n".join(format_report(run)))
     typer.echo(f"failed={failed} / {len(runs)}")
     return failed
 
@@ -113,16 +113,16 @@ def _print_runs(runs: list[TraceResult], json_output: bool) -> int:
 def _print_policies(seed: int, calls: int, json_output: bool) -> None:
     if not json_output:
         typer.echo(f"seed={seed} calls={calls}")  # printed first, so that an interrupted run can be repeated
-    results = side_by_side(seed, calls)
+    results = compare_policies(seed, calls)
     if json_output:
         data = {"seed": seed, "calls": calls, "policies": [run._asdict() for run in results]}
         typer.echo(json.dumps(data))
         return
-    lines = [*table(results), *LEGEND]
+    lines = [*format_table(results), *LEGEND]
     width = None
     if sys.stdout.isatty():
         width = get_terminal_size().columns
-    typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else narrow(results, width)))
+    typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else format_narrow(results, width)))
 
 
 def _select_traces(
@@ -133,12 +133,12 @@ def _select_traces(
     if (inject is not None) + (trace_file is not None) + run_all > 1:
         raise UsageError("choose one of --inject, --trace-file and --all")
     if inject is not None:
-        return (named(inject),)
+        return (get_trace(inject),)
     if trace_file is not None:
         return (_read_trace(trace_file, allow_undecodable),)
     if run_all:
-        return ALL
-    return EIGHT
+        return ALL_TRACES
+    return DEFAULT_TRACES
 
 
 def _report_undecodable_lines(run: TraceResult) -> None:

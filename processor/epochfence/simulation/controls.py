@@ -27,7 +27,7 @@ class Control(StrEnum):
     FORGET_UNSETTLED = "forget-unsettled"
 
 
-WHAT_IS_WRONG = {
+CONTROL_DESCRIPTIONS = {
     Control.NO_FENCE: "a timeout raises no epoch",
     Control.EARLY_COMPENSATION: "a compensation is sent in the old epoch, before the fence",
     Control.MISSING_EPOCH: "an answer without an epoch counts for the live epoch",
@@ -36,7 +36,7 @@ WHAT_IS_WRONG = {
 }
 
 
-def control_named(name: str) -> Control:
+def parse_control(name: str) -> Control:
     try:
         return Control(name)
     except ValueError:
@@ -64,7 +64,7 @@ class NoFence(LineFold):
             return decision
         before = self._records.get(decision.call_id)
         if before is not None and decision.event is EventType.TIMEOUT and decision.dispatch is not None:
-            after = calls[decision.call_id] = _without_the_fence(before, after)
+            after = calls[decision.call_id] = _revert_fence(before, after)
             decision.live_epoch = after.live_epoch
             decision.status = after.status
             decision.dispatch = replace(decision.dispatch, epoch=after.live_epoch)
@@ -72,7 +72,7 @@ class NoFence(LineFold):
         return decision
 
 
-def _without_the_fence(before: CallRecord, after: CallRecord) -> CallRecord:
+def _revert_fence(before: CallRecord, after: CallRecord) -> CallRecord:
     unfenced = copy_record(after)
     unfenced.live_epoch = before.live_epoch
     unfenced.live_since_ms = before.live_since_ms
@@ -95,8 +95,8 @@ class EarlyCompensation(LineFold):
 class MissingEpoch(LineFold):
     """Attributes a Result or Compensation that has no epoch to the live epoch."""
 
-    def _with_incarnation(self, read: EventLine) -> Event:
-        event = super()._with_incarnation(read)
+    def _fill_defaults(self, parsed: EventLine) -> Event:
+        event = super()._fill_defaults(parsed)
         record = self.partition.calls.get(event.call_id)
         if (type(event) is Result or type(event) is Compensation) and event.epoch is None and record is not None:
             event.epoch = record.live_epoch
@@ -128,7 +128,7 @@ class ForgetUnsettled(LineFold):
         return decision
 
 
-_FOLDS: dict[Control, type[LineFold]] = {
+_FOLD_BY_CONTROL: dict[Control, type[LineFold]] = {
     Control.NO_FENCE: NoFence,
     Control.EARLY_COMPENSATION: EarlyCompensation,
     Control.MISSING_EPOCH: MissingEpoch,
@@ -137,7 +137,7 @@ _FOLDS: dict[Control, type[LineFold]] = {
 }
 
 
-def line_fold(control: Control | None, parameters: Parameters) -> LineFold:
+def create_line_fold(control: Control | None, parameters: Parameters) -> LineFold:
     if control is None:
         return LineFold(parameters)
-    return _FOLDS[control](parameters)
+    return _FOLD_BY_CONTROL[control](parameters)

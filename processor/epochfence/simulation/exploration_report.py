@@ -10,12 +10,12 @@ from typing import Any
 
 from epochfence.protocol.events import Compensation, Event, Result, Timeout
 from epochfence.protocol.fold import ROWS
-from epochfence.simulation.explorer import Counterexample, CounterexampleStep, Explored
+from epochfence.simulation.explorer import Counterexample, CounterexampleStep, ExplorationResult
 from epochfence.simulation.explorer_events import WRONG_INCARNATION
-from epochfence.simulation.world import WHAT_IS_PROMISED, ExplorationSettings
+from epochfence.simulation.world import PROMISE_DESCRIPTIONS, ExplorationSettings
 from epochfence.wire.jsonl import to_json
 
-ALWAYS = (
+SAFETY_PROPERTIES = (
     "at most one commit, and only of the live epoch",
     "no ghost write: a result never commits after a compensation was sent",
     "every dispatch after the first follows a fence",
@@ -25,10 +25,10 @@ ALWAYS = (
 )
 """Display text only. The checks are in explorer.py, explorer_fold.py and protocol/invariants.py."""
 
-WITH_HOSTILE = 4
+UNCONDITIONAL_PROPERTY_COUNT = 4
 """The first four properties hold even with a hostile sender."""
 
-NEED_HOSTILE = frozenset({4, 6, 7, 8, 9, 10, 18, 19})
+HOSTILE_ONLY_ROWS = frozenset({4, 6, 7, 8, 9, 10, 18, 19})
 """Rows that well-behaved participants never reach, even if they crash.
 
 They handle conflicting arguments, unknown calls, wrong incarnations, malformed events, future epochs, and replies of
@@ -40,12 +40,12 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
     """Return the rows that a complete exploration with these settings must cover."""
     rows = {row.number for row in ROWS}
     if not settings.hostile:
-        rows -= NEED_HOSTILE
-        twice = settings.deliveries > 1
-        if not settings.duplicates and not (twice and settings.idempotent):
+        rows -= HOSTILE_ONLY_ROWS
+        redelivers = settings.deliveries > 1
+        if not settings.duplicates and not (redelivers and settings.idempotent):
             # These rows need a duplicate result.
             rows -= {20, 21}
-        if not settings.duplicates and not twice:
+        if not settings.duplicates and not redelivers:
             # This row needs a duplicate compensation.
             rows.discard(24)
     if settings.policy != "REPLAY" or settings.epochs < 3:
@@ -55,59 +55,59 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
     return frozenset(rows)
 
 
-def report(explored: Explored) -> list[str]:
-    settings = explored.settings
-    found = explored.counterexample
-    end = "every state within the bounds" if explored.complete else "cut off by a bound"
-    if found is not None:
-        end = "stopped at the counterexample"
-    rate = round(explored.states / explored.seconds) if explored.seconds else explored.states
+def format_report(result: ExplorationResult) -> list[str]:
+    settings = result.settings
+    counterexample = result.counterexample
+    stop_reason = "every state within the bounds" if result.complete else "cut off by a bound"
+    if counterexample is not None:
+        stop_reason = "stopped at the counterexample"
+    rate = round(result.states / result.seconds) if result.seconds else result.states
     lines = [
         f"EXPLORE policy={settings.policy} orphans={settings.orphans} idempotent={str(settings.idempotent).lower()} "
         f"epochs={settings.epochs} duplicates={settings.duplicates} deliveries={settings.deliveries} "
         f"operator_epochs={settings.operator_epochs} hostile={settings.hostile}",
-        f"promises={_promises(settings)}",
-        f"states={explored.states} transitions={explored.transitions} depth={explored.depth}: {end}",
-        f"time={explored.seconds:.1f} s ({rate} states/s), {explored.records} call records, {explored.folds} folds",
+        f"promises={_format_promises(settings)}",
+        f"states={result.states} transitions={result.transitions} depth={result.depth}: {stop_reason}",
+        f"time={result.seconds:.1f} s ({rate} states/s), {result.record_count} call records, {result.fold_count} folds",
     ]
-    lines += _rows(explored)
-    if found is None:
-        held = ALWAYS[:WITH_HOSTILE] if settings.hostile else ALWAYS
-        return lines + [f"PROPERTY OK: {text}" for text in held]
-    lines.append(f"PROPERTY FAIL: {found.why}")
-    return lines + [f"  {number}. {_line(step)}" for number, step in enumerate(found.steps, 1)]
+    lines += _format_coverage(result)
+    if counterexample is None:
+        verified = SAFETY_PROPERTIES[:UNCONDITIONAL_PROPERTY_COUNT] if settings.hostile else SAFETY_PROPERTIES
+        return lines + [f"PROPERTY OK: {text}" for text in verified]
+    lines.append(f"PROPERTY FAIL: {counterexample.violation}")
+    return lines + [f"  {number}. {_format_step(step)}" for number, step in enumerate(counterexample.steps, 1)]
 
 
-def _promises(settings: ExplorationSettings) -> str:
+def _format_promises(settings: ExplorationSettings) -> str:
     if settings.hostile:
         return "kept by all but the hostile sender"
-    kept = ",".join(promise for promise in settings.relied_on() if promise is not settings.broken)
+    assumed = ",".join(promise for promise in settings.required_promises() if promise is not settings.broken)
     if settings.broken is None:
-        return kept
-    return f"{kept} broken={settings.broken} ({WHAT_IS_PROMISED[settings.broken]})"
+        return assumed
+    return f"{assumed} broken={settings.broken} ({PROMISE_DESCRIPTIONS[settings.broken]})"
 
 
-def _rows(explored: Explored) -> list[str]:
-    missing = missing_rows(explored)
-    lines = [f"rows={','.join(str(row) for row in sorted(explored.rows - {0}))}"]
-    if missing and explored.complete:
+def _format_coverage(result: ExplorationResult) -> list[str]:
+    missing = missing_rows(result)
+    lines = [f"rows={','.join(str(row) for row in sorted(result.covered_rows - {0}))}"]
+    if missing and result.complete:
         lines.append(f"SOMETIMES FAIL: rows never reached: {','.join(map(str, missing))}")
     elif not missing:
-        lines.append(f"SOMETIMES OK: all {len(expected_rows(explored.settings))} reachable rows were reached")
+        lines.append(f"SOMETIMES OK: all {len(expected_rows(result.settings))} reachable rows were reached")
     return lines
 
 
-def missing_rows(explored: Explored) -> list[int]:
-    return sorted(expected_rows(explored.settings) - explored.rows)
+def missing_rows(result: ExplorationResult) -> list[int]:
+    return sorted(expected_rows(result.settings) - result.covered_rows)
 
 
-def is_good(explored: Explored) -> bool:
-    return explored.counterexample is None and not (explored.complete and missing_rows(explored))
+def has_passed(result: ExplorationResult) -> bool:
+    return result.counterexample is None and not (result.complete and missing_rows(result))
 
 
-def as_json(explored: Explored) -> dict[str, Any]:
-    settings = explored.settings
-    found = explored.counterexample
+def as_json(result: ExplorationResult) -> dict[str, Any]:
+    settings = result.settings
+    counterexample = result.counterexample
     return {
         "settings": {
             "policy": settings.policy,
@@ -120,32 +120,34 @@ def as_json(explored: Explored) -> dict[str, Any]:
             "hostile": settings.hostile,
             "broken": settings.broken,
         },
-        "states": explored.states,
-        "transitions": explored.transitions,
-        "depth": explored.depth,
-        "complete": explored.complete,
-        "seconds": round(explored.seconds, 3),
-        "rows": sorted(explored.rows - {0}),
-        "rows_missing": missing_rows(explored),
-        "property": "OK" if found is None else "FAIL",
-        "counterexample": None if found is None else {"why": found.why, "steps": [_line(step) for step in found.steps]},
+        "states": result.states,
+        "transitions": result.transitions,
+        "depth": result.depth,
+        "complete": result.complete,
+        "seconds": round(result.seconds, 3),
+        "rows": sorted(result.covered_rows - {0}),
+        "rows_missing": missing_rows(result),
+        "property": "OK" if counterexample is None else "FAIL",
+        "counterexample": None
+        if counterexample is None
+        else {"why": counterexample.violation, "steps": [_format_step(step) for step in counterexample.steps]},
     }
 
 
-def _line(step: CounterexampleStep) -> str:
-    if step.step is None:
-        return f"{step.actor}: {step.what}"
-    decided = step.step.said or "an invariant of the fold broke"
-    return f"{step.actor}: {step.what} => {decided}"
+def _format_step(step: CounterexampleStep) -> str:
+    if step.fold_result is None:
+        return f"{step.actor}: {step.description}"
+    summary = step.fold_result.summary or "an invariant of the fold broke"
+    return f"{step.actor}: {step.description} => {summary}"
 
 
-def trace_lines(counterexample: Counterexample) -> list[bytes]:
+def to_trace_lines(counterexample: Counterexample) -> list[bytes]:
     """Return the counterexample's events as input for `simulate --trace-file`."""
     events = [step.event for step in counterexample.steps if step.event is not None]
-    return [_event_line(event) for event in events]
+    return [_encode_event_line(event) for event in events]
 
 
-def _event_line(event: Event) -> bytes:
+def _encode_event_line(event: Event) -> bytes:
     values = {name: value for name, value in to_json(event).items() if value is not None and name != "event_id"}
     if type(event) is Timeout or type(event) is Result or type(event) is Compensation:
         values["epoch"] = event.epoch
@@ -156,36 +158,43 @@ def _event_line(event: Event) -> bytes:
     return json.dumps({"type": kind, **values}, ensure_ascii=False).encode()
 
 
-_ACTORS = {"planner": "Planner", "watchdog": "Watchdog", "operator": "Operator", "hostile": "Hostile sender"}
-_OTHERS = {"gateway": "Tool gateway", "tool": "Tool", "compensator": "Compensator"}
+_LEFT_ACTORS = {"planner": "Planner", "watchdog": "Watchdog", "operator": "Operator", "hostile": "Hostile sender"}
+_RIGHT_ACTORS = {"gateway": "Tool gateway", "tool": "Tool", "compensator": "Compensator"}
 
 
-def diagram(counterexample: Counterexample) -> str:
+def render_diagram(counterexample: Counterexample) -> str:
     """Render a Mermaid sequence diagram with the processor in the middle."""
-    spoke = {step.actor for step in counterexample.steps}
-    acted = {step.step.dispatch.action for step in counterexample.steps if step.step and step.step.dispatch}
-    spoke |= {"gateway"} if "CALL" in acted else set()
-    spoke |= {"compensator"} if "COMPENSATE" in acted else set()
+    actors = {step.actor for step in counterexample.steps}
+    actions = {
+        step.fold_result.dispatch.action
+        for step in counterexample.steps
+        if step.fold_result and step.fold_result.dispatch
+    }
+    actors |= {"gateway"} if "CALL" in actions else set()
+    actors |= {"compensator"} if "COMPENSATE" in actions else set()
     lines = ["sequenceDiagram"]
-    lines += [f"    participant {actor} as {name}" for actor, name in _ACTORS.items() if actor in spoke]
+    lines += [f"    participant {actor} as {name}" for actor, name in _LEFT_ACTORS.items() if actor in actors]
     lines.append("    participant processor as Processor")
-    lines += [f"    participant {actor} as {name}" for actor, name in _OTHERS.items() if actor in spoke]
+    lines += [f"    participant {actor} as {name}" for actor, name in _RIGHT_ACTORS.items() if actor in actors]
     for step in counterexample.steps:
-        lines += [f"    {line}" for line in _arrows(step)]
-    lines.append(f"    Note over processor: {_plain(counterexample.why)}")
+        lines += [f"    {line}" for line in _render_step(step)]
+    lines.append(f"    Note over processor: {_escape_mermaid(counterexample.violation)}")
     return "\n".join(lines) + "\n"
 
 
-def _arrows(step: CounterexampleStep) -> Sequence[str]:
-    if step.step is None:
-        return [f"Note over {step.actor}: {_plain(step.what)}"]
-    arrows = [f"{step.actor}->>processor: {_plain(step.what)}", f"Note over processor: {_plain(step.step.said)}"]
-    dispatch = step.step.dispatch
+def _render_step(step: CounterexampleStep) -> Sequence[str]:
+    if step.fold_result is None:
+        return [f"Note over {step.actor}: {_escape_mermaid(step.description)}"]
+    arrows = [
+        f"{step.actor}->>processor: {_escape_mermaid(step.description)}",
+        f"Note over processor: {_escape_mermaid(step.fold_result.summary)}",
+    ]
+    dispatch = step.fold_result.dispatch
     if dispatch is not None:
-        to = "gateway" if dispatch.action == "CALL" else "compensator"
-        arrows.append(f"processor-->>{to}: {dispatch.action}, epoch {dispatch.epoch}")
+        recipient = "gateway" if dispatch.action == "CALL" else "compensator"
+        arrows.append(f"processor-->>{recipient}: {dispatch.action}, epoch {dispatch.epoch}")
     return arrows
 
 
-def _plain(text: str) -> str:
+def _escape_mermaid(text: str) -> str:
     return text.replace(";", ",").replace("#", "no.")

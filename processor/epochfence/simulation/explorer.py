@@ -20,23 +20,23 @@ from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, CommittedBy, Outcome, Status
 from epochfence.simulation import explorer_events
-from epochfence.simulation.explorer_fold import NO_RECORD, Folding, FoldResult
+from epochfence.simulation.explorer_fold import NO_RECORD, FoldResult, InterningFold
 from epochfence.simulation.world import (
-    Executions,
+    DispatchedCall,
     ExplorationSettings,
-    Outside,
-    PendingAnswer,
     PendingCompensation,
-    moves,
-    start,
+    PendingReply,
+    WorldState,
+    initial_world,
+    iter_moves,
 )
 
-NO_BOUND = 2**62
+UNBOUNDED = 2**62
 GHOST_WRITE = "ghost write: a result was committed after a compensation had been sent"
 
-_all_of = attrgetter(*(one.name for one in fields(Dispatch)))
+_dispatch_as_tuple = attrgetter(*(dispatch_field.name for dispatch_field in fields(Dispatch)))
 
-State = tuple[int, int, int]
+SearchState = tuple[int, int, int]
 """(record id, world id, bit mask of the replies in flight)"""
 
 
@@ -44,21 +44,21 @@ class CounterexampleStep(NamedTuple):
     """A decided event, or a participant's action (then `event` and `fold_result` are None)."""
 
     actor: str
-    what: str
+    description: str
     event: Event | None
-    step: FoldResult | None
+    fold_result: FoldResult | None
 
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
     """A shortest sequence of steps that violates a property."""
 
-    why: str
+    violation: str
     steps: tuple[CounterexampleStep, ...]
 
 
 @dataclass(slots=True)
-class Explored:
+class ExplorationResult:
     """Search statistics and outcome. `covered_rows` are the rows of the transition table that were exercised."""
 
     settings: ExplorationSettings
@@ -66,25 +66,25 @@ class Explored:
     transitions: int = 0
     depth: int = 0
     """The number of steps to the farthest state."""
-    levels: list[int] = field(default_factory=lambda: [1])
+    states_per_depth: list[int] = field(default_factory=lambda: [1])
     complete: bool = False
     """Whether every state within the limits of the settings was explored."""
-    folds: int = 0
-    records: int = 0
+    fold_count: int = 0
+    record_count: int = 0
     seconds: float = 0.0
-    rows: set[int] = field(default_factory=set)
+    covered_rows: set[int] = field(default_factory=set)
     counterexample: Counterexample | None = None
 
 
 class _Edge(NamedTuple):
     """The outcome of deciding one event on a record."""
 
-    record: int
-    dispatch: int
-    answer: int
+    record_id: int
+    dispatch_id: int
+    reply_bit: int
     """0 if the event is not a reply in flight."""
     commits_result: bool
-    broken: str | None
+    violation: str | None
     hostile: bool
 
 
@@ -93,286 +93,320 @@ class Explorer:
 
     def __init__(self, settings: ExplorationSettings) -> None:
         self.settings = settings
-        self.call = explorer_events.tool_call(settings)
+        self.call = explorer_events.build_tool_call(settings)
         # A hostile sender can cause a real double compensation, so reporting one is only a violation without it.
-        self._folding = Folding(self.call, double_compensation_is_wrong=settings.hostile == 0)
-        self._outsides: list[Outside] = []
-        self._outside_numbers: dict[Outside, int] = {}
+        self._fold = InterningFold(self.call, forbid_double_compensation=settings.hostile == 0)
+        self._worlds: list[WorldState] = []
+        self._world_ids: dict[WorldState, int] = {}
         self._dispatches: list[Dispatch | None] = [None]
-        self._dispatch_numbers: dict[object, int] = {}
-        self._answers: list[Event] = []
-        self._answer_bits: dict[PendingAnswer, int] = {}
-        self._steps: dict[tuple[int, int], FoldResult] = {}
-        self._delivered: dict[tuple[int, int], list[_Edge]] = {}
-        self._asked: dict[int, list[_Edge]] = {}
-        self._moved: dict[int, list[tuple[int, int]]] = {}
-        self._released: dict[tuple[int, int], int] = {}
-        self._spent: dict[tuple[int, bool], int] = {}
-        self._contradictions: dict[tuple[int, int], str | None] = {}
+        self._dispatch_ids: dict[object, int] = {}
+        self._replies: list[Event] = []
+        self._reply_bits: dict[PendingReply, int] = {}
+        self._reply_fold_cache: dict[tuple[int, int], FoldResult] = {}
+        self._reply_edge_cache: dict[tuple[int, int], list[_Edge]] = {}
+        self._unsolicited_edge_cache: dict[int, list[_Edge]] = {}
+        self._move_cache: dict[int, list[tuple[int, int]]] = {}
+        self._dispatch_cache: dict[tuple[int, int], int] = {}
+        self._budget_cache: dict[tuple[int, bool], int] = {}
+        self._mismatch_cache: dict[tuple[int, int], str | None] = {}
         # Both lists are indexed by world id.
-        self._at_rest: list[bool] = []
-        self._compensating: list[bool] = []
-        self.rows: set[int] = set()
+        self._is_quiescent: list[bool] = []
+        self._is_compensating: list[bool] = []
+        self.covered_rows: set[int] = set()
 
     # ---- used by independence.py -------------------------------------------------------------------------------------
 
     @property
-    def start(self) -> State:
-        return NO_RECORD, self._outside(start(self.settings)), 0
+    def initial_state(self) -> SearchState:
+        return NO_RECORD, self._intern_world(initial_world(self.settings)), 0
 
-    def successors(self, state: State) -> Iterator[State]:
-        return (after for after, _ in self._successors(state))
+    def successors(self, state: SearchState) -> Iterator[SearchState]:
+        return (after for after, _ in self._iter_transitions(state))
 
-    def record(self, number: int) -> CallRecord | None:
-        return self._folding.records[number]
+    def get_record(self, record_id: int) -> CallRecord | None:
+        return self._fold.records[record_id]
 
-    def events(self, record: int) -> Iterator[Event]:
-        yield from (event for event, _ in self._said(record))
-        yield from (self._answers[answer] for number, answer in self._steps if number == record)
+    def iter_tried_events(self, record_id: int) -> Iterator[Event]:
+        yield from (event for event, _ in self._iter_unsolicited_events(record_id))
+        yield from (self._replies[reply_id] for folded_id, reply_id in self._reply_fold_cache if folded_id == record_id)
 
     # ---- search ------------------------------------------------------------------------------------------------------
 
-    def run(self, max_steps: int | None = None, max_states: int = NO_BOUND) -> Explored:
+    def run(self, max_steps: int | None = None, max_states: int = UNBOUNDED) -> ExplorationResult:
         """Search until the finite state space is exhausted, a property fails, or a limit is reached."""
-        began = time.monotonic()
-        explored = Explored(self.settings)
-        first = self.start
-        seen: dict[State, int] = {first: 0}
+        started_at = time.monotonic()
+        result = ExplorationResult(self.settings)
+        initial = self.initial_state
+        seen: dict[SearchState, int] = {initial: 0}
         parents = array("L", [0])
-        frontier = [first]
-        while frontier and explored.counterexample is None:
-            if explored.depth == max_steps or len(seen) >= max_states:
+        frontier = [initial]
+        while frontier and result.counterexample is None:
+            if result.depth == max_steps or len(seen) >= max_states:
                 break
-            frontier = self._level(frontier, seen, parents, explored, max_states)
+            frontier = self._expand_frontier(frontier, seen, parents, result, max_states)
             if frontier:
-                explored.depth += 1
-                explored.levels.append(len(frontier))
-        explored.complete = not frontier and explored.counterexample is None and len(seen) < max_states
-        explored.states = len(seen)
-        explored.folds = self._folding.folds
-        explored.records = len(self._folding.records)
-        explored.rows = self.rows
-        explored.seconds = time.monotonic() - began
-        return explored
+                result.depth += 1
+                result.states_per_depth.append(len(frontier))
+        result.complete = not frontier and result.counterexample is None and len(seen) < max_states
+        result.states = len(seen)
+        result.fold_count = self._fold.fold_count
+        result.record_count = len(self._fold.records)
+        result.covered_rows = self.covered_rows
+        result.seconds = time.monotonic() - started_at
+        return result
 
-    def _level(
-        self, frontier: list[State], seen: dict[State, int], parents: "array[int]", explored: Explored, max_states: int
-    ) -> list[State]:
+    def _expand_frontier(
+        self,
+        frontier: list[SearchState],
+        seen: dict[SearchState, int],
+        parents: "array[int]",
+        result: ExplorationResult,
+        max_states: int,
+    ) -> list[SearchState]:
         """Return the unseen states one step from `frontier`. Stop at the first violation and record it."""
-        found: list[State] = []
+        next_frontier: list[SearchState] = []
         for state in frontier:
             if len(seen) >= max_states:
                 break
-            number = seen[state]
-            for after, broken in self._successors(state):
-                explored.transitions += 1
-                if broken is not None:
-                    way = self._path_to(seen, parents, number)
-                    explored.counterexample = Counterexample(broken, self._steps_on(way, after, broken))
-                    return found
-                if after in seen:
+            state_id = seen[state]
+            for successor, violation in self._iter_transitions(state):
+                result.transitions += 1
+                if violation is not None:
+                    path = self._path_to(seen, parents, state_id)
+                    result.counterexample = Counterexample(
+                        violation, self._reconstruct_steps(path, successor, violation)
+                    )
+                    return next_frontier
+                if successor in seen:
                     continue
-                seen[after] = len(parents)
-                parents.append(number)
-                found.append(after)
+                seen[successor] = len(parents)
+                parents.append(state_id)
+                next_frontier.append(successor)
                 # No replies are in flight.
-                if not after[2]:
-                    contradiction = self._contradiction(after[0], after[1])
-                    if contradiction is not None:
-                        way = self._path_to(seen, parents, seen[after])
-                        explored.counterexample = Counterexample(contradiction, self._steps_on(way))
-                        return found
-        return found
+                if not successor[2]:
+                    mismatch = self._check_quiescent_state(successor[0], successor[1])
+                    if mismatch is not None:
+                        path = self._path_to(seen, parents, seen[successor])
+                        result.counterexample = Counterexample(mismatch, self._reconstruct_steps(path))
+                        return next_frontier
+        return next_frontier
 
-    def _successors(self, state: State) -> Iterator[tuple[State, str | None]]:
+    def _iter_transitions(self, state: SearchState) -> Iterator[tuple[SearchState, str | None]]:
         """Yield `(next state, violation or None)` for every possible step."""
-        record, outside, answers = state
-        if answers:
+        record_id, world_id, reply_mask = state
+        if reply_mask:
             # While the duplicate budget lasts, a delivered reply may also stay in flight.
-            duplicate = self._spend(outside, False)
-            for edge in self._deliver(record, answers):
-                broken = GHOST_WRITE if edge.commits_result and self._compensating[outside] else edge.broken
-                if edge.dispatch:
-                    after = self._release(outside, edge.dispatch)
-                    yield (edge.record, after, answers & ~edge.answer), broken
-                    if duplicate:
-                        yield (edge.record, self._release(duplicate, edge.dispatch), answers), broken
+            duplicate_world_id = self._spend_budget(world_id, False)
+            for edge in self._get_reply_edges(record_id, reply_mask):
+                violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
+                if edge.dispatch_id:
+                    next_world_id = self._apply_dispatch(world_id, edge.dispatch_id)
+                    yield (edge.record_id, next_world_id, reply_mask & ~edge.reply_bit), violation
+                    if duplicate_world_id:
+                        yield (
+                            (edge.record_id, self._apply_dispatch(duplicate_world_id, edge.dispatch_id), reply_mask),
+                            violation,
+                        )
                 else:
-                    yield (edge.record, outside, answers & ~edge.answer), broken
-                    if duplicate:
-                        yield (edge.record, duplicate, answers), broken
-        for edge in self._ask(record):
-            after = outside
+                    yield (edge.record_id, world_id, reply_mask & ~edge.reply_bit), violation
+                    if duplicate_world_id:
+                        yield (edge.record_id, duplicate_world_id, reply_mask), violation
+        for edge in self._get_unsolicited_edges(record_id):
+            next_world_id = world_id
             if edge.hostile:
-                after = self._spend(outside, True)
-                if not after:
+                next_world_id = self._spend_budget(world_id, True)
+                if not next_world_id:
                     continue
-            if edge.dispatch:
-                after = self._release(after, edge.dispatch)
-            broken = GHOST_WRITE if edge.commits_result and self._compensating[outside] else edge.broken
-            yield (edge.record, after, answers), broken
-        for after, bits in self._move(outside):
-            yield (record, after, answers | bits), None
+            if edge.dispatch_id:
+                next_world_id = self._apply_dispatch(next_world_id, edge.dispatch_id)
+            violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
+            yield (edge.record_id, next_world_id, reply_mask), violation
+        for next_world_id, bits in self._get_moves(world_id):
+            yield (record_id, next_world_id, reply_mask | bits), None
 
     # ---- processor transitions ---------------------------------------------------------------------------------------
 
-    def _deliver(self, record: int, answers: int) -> list[_Edge]:
-        edges = self._delivered.get((record, answers))
+    def _get_reply_edges(self, record_id: int, reply_mask: int) -> list[_Edge]:
+        edges = self._reply_edge_cache.get((record_id, reply_mask))
         if edges is None:
-            edges = self._delivered[record, answers] = []
-            for number in range(answers.bit_length()):
-                if answers >> number & 1:
-                    edges.append(self._edge(self._step(record, number), 1 << number))
+            edges = self._reply_edge_cache[record_id, reply_mask] = []
+            for reply_id in range(reply_mask.bit_length()):
+                if reply_mask >> reply_id & 1:
+                    edges.append(self._to_edge(self._fold_reply(record_id, reply_id), 1 << reply_id))
         return edges
 
-    def _step(self, record: int, answer: int) -> FoldResult:
-        step = self._steps.get((record, answer))
+    def _fold_reply(self, record_id: int, reply_id: int) -> FoldResult:
+        step = self._reply_fold_cache.get((record_id, reply_id))
         if step is None:
-            step = self._steps[record, answer] = self._folding.step(record, self._answers[answer])
-            self.rows.add(step.row)
+            step = self._reply_fold_cache[record_id, reply_id] = self._fold.step(record_id, self._replies[reply_id])
+            self.covered_rows.add(step.row)
         return step
 
-    def _edge(self, step: FoldResult, answer: int = 0, hostile: bool = False) -> _Edge:
-        return _Edge(step.after, self._dispatch(step.dispatch), answer, step.commits_result, step.broken, hostile)
+    def _to_edge(self, step: FoldResult, reply_bit: int = 0, hostile: bool = False) -> _Edge:
+        return _Edge(
+            step.next_record_id,
+            self._intern_dispatch(step.dispatch),
+            reply_bit,
+            step.commits_result,
+            step.violation,
+            hostile,
+        )
 
-    def _ask(self, record: int) -> list[_Edge]:
+    def _get_unsolicited_edges(self, record_id: int) -> list[_Edge]:
         """Try every event that a planner, the watchdog, an operator or a hostile sender could send."""
-        edges = self._asked.get(record)
+        edges = self._unsolicited_edge_cache.get(record_id)
         if edges is None:
-            edges = self._asked[record] = []
-            for event, hostile in self._said(record):
-                step = self._folding.step(record, event)
-                self.rows.add(step.row)
-                edge = self._edge(step, hostile=hostile)
+            edges = self._unsolicited_edge_cache[record_id] = []
+            for event, hostile in self._iter_unsolicited_events(record_id):
+                step = self._fold.step(record_id, event)
+                self.covered_rows.add(step.row)
+                edge = self._to_edge(step, hostile=hostile)
                 # Drop self-loops and duplicate edges.
-                changes = step.after != record or edge.dispatch or step.broken is not None
+                changes = step.next_record_id != record_id or edge.dispatch_id or step.violation is not None
                 if changes and edge not in edges:
                     edges.append(edge)
         return edges
 
-    def _said(self, record: int) -> Iterator[tuple[Event, bool]]:
+    def _iter_unsolicited_events(self, record_id: int) -> Iterator[tuple[Event, bool]]:
         """Yield `(event, is_hostile)` pairs."""
-        stands = self._folding.records[record]
-        for event in explorer_events.honest(self.call, stands, self.settings):
+        call_record = self._fold.records[record_id]
+        for event in explorer_events.iter_valid_events(self.call, call_record, self.settings):
             yield event, False
         if self.settings.hostile:
-            for event in explorer_events.hostile(self.call, stands):
+            for event in explorer_events.iter_hostile_events(self.call, call_record):
                 yield event, True
 
     # ---- world transitions and interning -----------------------------------------------------------------------------
 
-    def _outside(self, outside: Outside) -> int:
-        number = self._outside_numbers.get(outside)
-        if number is None:
-            if not self._outsides:
+    def _intern_world(self, world: WorldState) -> int:
+        world_id = self._world_ids.get(world)
+        if world_id is None:
+            if not self._worlds:
                 # Reserve id 0, which `_spend_budget` returns for "exhausted".
-                self._outsides.append(outside)
-                self._at_rest.append(True)
-                self._compensating.append(False)
-            number = self._outside_numbers[outside] = len(self._outsides)
-            self._outsides.append(outside)
-            self._at_rest.append(outside.at_rest)
-            self._compensating.append(bool(outside.compensations))
-        return number
+                self._worlds.append(world)
+                self._is_quiescent.append(True)
+                self._is_compensating.append(False)
+            world_id = self._world_ids[world] = len(self._worlds)
+            self._worlds.append(world)
+            self._is_quiescent.append(world.is_quiescent)
+            self._is_compensating.append(bool(world.compensations))
+        return world_id
 
-    def _move(self, outside: int) -> list[tuple[int, int]]:
+    def _get_moves(self, world_id: int) -> list[tuple[int, int]]:
         """Return `(next world id, mask of new replies)` for each possible participant action."""
-        moved = self._moved.get(outside)
-        if moved is None:
-            moved = self._moved[outside] = []
-            for move in moves(self._outsides[outside], self.settings):
+        transitions = self._move_cache.get(world_id)
+        if transitions is None:
+            transitions = self._move_cache[world_id] = []
+            for move in iter_moves(self._worlds[world_id], self.settings):
                 bits = 0
-                for answer in move.answers:
-                    bits |= self._bit(answer)
-                moved.append((self._outside(move.after), bits))
-        return moved
+                for reply in move.replies:
+                    bits |= self._intern_reply(reply)
+                transitions.append((self._intern_world(move.next_world), bits))
+        return transitions
 
-    def _bit(self, answer: PendingAnswer) -> int:
-        bit = self._answer_bits.get(answer)
+    def _intern_reply(self, reply: PendingReply) -> int:
+        bit = self._reply_bits.get(reply)
         if bit is None:
-            bit = self._answer_bits[answer] = 1 << len(self._answers)
-            self._answers.append(explorer_events.answer_event(self.call, answer))
+            bit = self._reply_bits[reply] = 1 << len(self._replies)
+            self._replies.append(explorer_events.build_reply_event(self.call, reply))
         return bit
 
-    def _dispatch(self, dispatch: Dispatch | None) -> int:
+    def _intern_dispatch(self, dispatch: Dispatch | None) -> int:
         if dispatch is None:
             return 0
-        said = _all_of(dispatch)
-        number = self._dispatch_numbers.get(said)
-        if number is None:
-            number = self._dispatch_numbers[said] = len(self._dispatches)
+        key = _dispatch_as_tuple(dispatch)
+        dispatch_id = self._dispatch_ids.get(key)
+        if dispatch_id is None:
+            dispatch_id = self._dispatch_ids[key] = len(self._dispatches)
             self._dispatches.append(dispatch)
-        return number
+        return dispatch_id
 
-    def _release(self, outside: int, dispatch: int) -> int:
+    def _apply_dispatch(self, world_id: int, dispatch_id: int) -> int:
         """Hand a dispatch to the gateway or compensator and return the new world id."""
-        number = self._released.get((outside, dispatch))
-        if number is None:
-            released = self._dispatches[dispatch]
-            assert released is not None
-            number = self._released[outside, dispatch] = self._outside(_read_by(self._outsides[outside], released))
-        return number
+        next_world_id = self._dispatch_cache.get((world_id, dispatch_id))
+        if next_world_id is None:
+            pending_dispatch = self._dispatches[dispatch_id]
+            assert pending_dispatch is not None
+            next_world_id = self._dispatch_cache[world_id, dispatch_id] = self._intern_world(
+                _add_dispatch(self._worlds[world_id], pending_dispatch)
+            )
+        return next_world_id
 
-    def _spend(self, outside: int, hostile: bool) -> int:
+    def _spend_budget(self, world_id: int, hostile: bool) -> int:
         """Spend one hostile event or duplicate delivery. Return the new world id, or 0 if none is left."""
-        number = self._spent.get((outside, hostile))
-        if number is None:
-            has = self._outsides[outside]
-            left = has.hostile if hostile else has.duplicates
-            less = has._replace(hostile=left - 1) if hostile else has._replace(duplicates=left - 1)
-            number = self._spent[outside, hostile] = self._outside(less) if left else 0
-        return number
+        next_world_id = self._budget_cache.get((world_id, hostile))
+        if next_world_id is None:
+            world = self._worlds[world_id]
+            budget = world.hostile_budget if hostile else world.duplicate_budget
+            next_world = (
+                world._replace(hostile_budget=budget - 1) if hostile else world._replace(duplicate_budget=budget - 1)
+            )
+            next_world_id = self._budget_cache[world_id, hostile] = self._intern_world(next_world) if budget else 0
+        return next_world_id
 
-    def _contradiction(self, record: int, outside: int) -> str | None:
+    def _check_quiescent_state(self, record_id: int, world_id: int) -> str | None:
         """Once nothing is running, check the outcome against the real effects. Skipped if a sender may lie."""
-        if not self._at_rest[outside] or self.settings.hostile:
+        if not self._is_quiescent[world_id] or self.settings.hostile:
             return None
-        if (record, outside) not in self._contradictions:
-            stands = self._folding.records[record]
-            effects = self._outsides[outside].effects
-            self._contradictions[record, outside] = None if stands is None else _contradiction(stands, effects)
-        return self._contradictions[record, outside]
+        if (record_id, world_id) not in self._mismatch_cache:
+            call_record = self._fold.records[record_id]
+            effects = self._worlds[world_id].effects
+            self._mismatch_cache[record_id, world_id] = (
+                None if call_record is None else _find_effect_mismatch(call_record, effects)
+            )
+        return self._mismatch_cache[record_id, world_id]
 
     # ---- counterexamples ----------------------------------------------------------------------------------------
 
     @staticmethod
-    def _path_to(seen: dict[State, int], parents: "array[int]", last: int) -> list[State]:
+    def _path_to(seen: dict[SearchState, int], parents: "array[int]", target_id: int) -> list[SearchState]:
         states = list(seen)
-        way = [last]
-        while way[-1]:
-            way.append(parents[way[-1]])
-        return [states[number] for number in reversed(way)]
+        state_ids = [target_id]
+        while state_ids[-1]:
+            state_ids.append(parents[state_ids[-1]])
+        return [states[state_id] for state_id in reversed(state_ids)]
 
-    def _steps_on(
-        self, way: list[State], beyond: State | None = None, broken: str | None = None
+    def _reconstruct_steps(
+        self, states: list[SearchState], violating_state: SearchState | None = None, violation: str | None = None
     ) -> tuple[CounterexampleStep, ...]:
-        path = way if beyond is None else [*way, beyond]
+        path = states if violating_state is None else [*states, violating_state]
         last = len(path) - 2
-        return tuple(self._happened(path[i], path[i + 1], broken if i == last else None) for i in range(len(path) - 1))
+        return tuple(
+            self._reconstruct_step(path[i], path[i + 1], violation if i == last else None) for i in range(len(path) - 1)
+        )
 
-    def _happened(self, before: State, after: State, broken: str | None) -> CounterexampleStep:
+    def _reconstruct_step(self, before: SearchState, after: SearchState, violation: str | None) -> CounterexampleStep:
         """Find the step between two states by trying all candidates, since the search stores only parents."""
-        record, outside, answers = before
-        for move in moves(self._outsides[outside], self.settings):
-            bits = sum(self._bit(answer) for answer in set(move.answers))
-            if (record, self._outside(move.after), answers | bits) == after and broken is None:
-                return CounterexampleStep(move.actor, move.what, None, None)
-        said = [(event, 0) for event, _ in self._said(record)]
-        said += [(event, 1 << n) for n, event in enumerate(self._answers) if answers >> n & 1]
-        for event, bit in said:
-            step = self._folding.step(record, event)
-            dispatch = self._dispatch(step.dispatch)
-            outsides = {self._release(o, dispatch) if dispatch else o for o in self._reachable(outside)}
-            fits = step.after == after[0] and after[1] in outsides and after[2] in (answers, answers & ~bit)
-            if fits and (broken is None or step.broken == broken or (step.broken is None and step.commits_result)):
-                return CounterexampleStep(event.source, _what(event), event, step)
+        record_id, world_id, reply_mask = before
+        for move in iter_moves(self._worlds[world_id], self.settings):
+            bits = sum(self._intern_reply(reply) for reply in set(move.replies))
+            if (record_id, self._intern_world(move.next_world), reply_mask | bits) == after and violation is None:
+                return CounterexampleStep(move.actor, move.description, None, None)
+        candidates = [(event, 0) for event, _ in self._iter_unsolicited_events(record_id)]
+        candidates += [(event, 1 << n) for n, event in enumerate(self._replies) if reply_mask >> n & 1]
+        for event, bit in candidates:
+            step = self._fold.step(record_id, event)
+            dispatch_id = self._intern_dispatch(step.dispatch)
+            next_world_ids = {
+                self._apply_dispatch(variant, dispatch_id) if dispatch_id else variant
+                for variant in self._get_budget_variants(world_id)
+            }
+            matches = (
+                step.next_record_id == after[0]
+                and after[1] in next_world_ids
+                and after[2] in (reply_mask, reply_mask & ~bit)
+            )
+            if matches and (
+                violation is None or step.violation == violation or (step.violation is None and step.commits_result)
+            ):
+                return CounterexampleStep(event.source, _describe_event(event), event, step)
         raise AssertionError("a step of the counterexample cannot be found again")
 
-    def _reachable(self, outside: int) -> set[int]:
-        return {outside, self._spend(outside, False), self._spend(outside, True)} - {0}
+    def _get_budget_variants(self, world_id: int) -> set[int]:
+        return {world_id, self._spend_budget(world_id, False), self._spend_budget(world_id, True)} - {0}
 
 
-def _what(event: Event) -> str:
+def _describe_event(event: Event) -> str:
     if type(event) is ToolCall:
         return "ToolCall"
     if type(event) is Result or type(event) is Compensation:
@@ -380,28 +414,28 @@ def _what(event: Event) -> str:
     return f"Timeout {event.cause}, epoch {event.epoch}"
 
 
-def _read_by(outside: Outside, dispatch: Dispatch) -> Outside:
+def _add_dispatch(world: WorldState, dispatch: Dispatch) -> WorldState:
     if dispatch.action is Action.CALL:
-        calls = {call.epoch: call for call in outside.calls}
-        calls.setdefault(dispatch.epoch, Executions(dispatch.epoch, False, ()))
-        return outside._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
-    asked = {asked.epoch: asked for asked in outside.compensations}
-    asked.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, _key_number(dispatch), 0))
-    return outside._replace(compensations=tuple(asked[epoch] for epoch in sorted(asked)))
+        calls = {call.epoch: call for call in world.calls}
+        calls.setdefault(dispatch.epoch, DispatchedCall(dispatch.epoch, False, ()))
+        return world._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
+    pending = {pending.epoch: pending for pending in world.compensations}
+    pending.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, _parse_key_number(dispatch), 0))
+    return world._replace(compensations=tuple(pending[epoch] for epoch in sorted(pending)))
 
 
-def _key_number(dispatch: Dispatch) -> int:
-    last = dispatch.idempotency_key.rpartition(":")[2]
-    return int(last) if last.isdigit() else 1
+def _parse_key_number(dispatch: Dispatch) -> int:
+    suffix = dispatch.idempotency_key.rpartition(":")[2]
+    return int(suffix) if suffix.isdigit() else 1
 
 
-def _contradiction(record: CallRecord, effects: int) -> str | None:
+def _find_effect_mismatch(record: CallRecord, effects: int) -> str | None:
     if record.status is Status.CANCELLED:
         return f"the call was cancelled, and the world holds {effects} of its effects" if effects else None
     if record.status is not Status.COMMITTED or record.unsettled:
         return None
-    owned = record.committed_by is CommittedBy.RESULT and record.committed_outcome is Outcome.SUCCESS
-    if effects == int(owned):
+    expects_effect = record.committed_by is CommittedBy.RESULT and record.committed_outcome is Outcome.SUCCESS
+    if effects == int(expects_effect):
         return None
     committed = f"a {record.committed_by} {record.committed_outcome} is committed"
     return f"{committed}, the world holds {effects} of its effects, and the call is not unsettled"

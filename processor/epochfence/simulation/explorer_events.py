@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Outcome
-from epochfence.simulation.world import ExplorationSettings, PendingAnswer
+from epochfence.simulation.world import ExplorationSettings, PendingReply
 
 CALL_ID = "7"
-HELD = b"seat 12 held"
-ANOTHER = b"seat 13 held"
+SUCCESS_PAYLOAD = b"seat 12 held"
+CONFLICTING_PAYLOAD = b"seat 13 held"
 WRONG_INCARNATION = 999_999
-_TOO_LONG = bytes(262_145)
+_OVERSIZED_PAYLOAD = bytes(262_145)
 
-_SPEAKERS = {
+_SENDER_BY_CAUSE = {
     Cause.DEADLINE: "planner",
     Cause.CANCELLED: "planner",
     Cause.WATCHDOG: "watchdog",
@@ -25,13 +25,13 @@ _SPEAKERS = {
 }
 
 
-def tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall:
+def build_tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall:
     return ToolCall(
         event_id="s",
         call_id=call_id,
         tool="reserve",
         arguments=b"seat 12",
-        idempotency_key="k" if settings.runs_again else "",
+        idempotency_key="k" if settings.may_rerun else "",
         timeout_ms=1000,
         policy=settings.policy,
         orphans=settings.orphans,
@@ -42,17 +42,17 @@ def tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall
     )
 
 
-def answer_event(call: ToolCall, answer: PendingAnswer) -> Event:
-    name = answer.execution_id
-    if answer.from_tool:
+def build_reply_event(call: ToolCall, reply: PendingReply) -> Event:
+    execution_id = reply.execution_id
+    if reply.from_tool:
         payload = None
-        if answer.outcome is Outcome.SUCCESS:
-            payload = HELD
-        return Result("r", call.call_id, answer.epoch, 0, name, answer.outcome, payload, "gateway", 0)
-    return Compensation("c", call.call_id, answer.epoch, 0, name, answer.outcome, None, "compensator", 0)
+        if reply.outcome is Outcome.SUCCESS:
+            payload = SUCCESS_PAYLOAD
+        return Result("r", call.call_id, reply.epoch, 0, execution_id, reply.outcome, payload, "gateway", 0)
+    return Compensation("c", call.call_id, reply.epoch, 0, execution_id, reply.outcome, None, "compensator", 0)
 
 
-def honest(call: ToolCall, record: CallRecord | None, settings: ExplorationSettings) -> Iterator[Event]:
+def iter_valid_events(call: ToolCall, record: CallRecord | None, settings: ExplorationSettings) -> Iterator[Event]:
     """Yield the events that the planner, the watchdog or an operator may send at any time.
 
     These are the ToolCall, resent after a crash, and possibly delayed Timeouts for every epoch so far. Operator
@@ -60,33 +60,33 @@ def honest(call: ToolCall, record: CallRecord | None, settings: ExplorationSetti
     """
     yield call
     if record is None:
-        yield _timeout(call, 1, Cause.CANCELLED)  # it arrives before its call
+        yield _build_timeout(call, 1, Cause.CANCELLED)  # it arrives before its call
         return
     for epoch in range(1, record.live_epoch + 1):
         for cause in (Cause.DEADLINE, Cause.CANCELLED, Cause.WATCHDOG):
-            yield _timeout(call, epoch, cause)
+            yield _build_timeout(call, epoch, cause)
         if record.live_epoch < settings.epochs + settings.operator_epochs:
-            yield _timeout(call, epoch, Cause.OPERATOR)
+            yield _build_timeout(call, epoch, Cause.OPERATOR)
 
 
-def _timeout(call: ToolCall, epoch: int | None, cause: Cause, incarnation: int | None = None) -> Timeout:
-    return Timeout("t", call.call_id, epoch, incarnation, cause, _SPEAKERS[cause], 0)
+def _build_timeout(call: ToolCall, epoch: int | None, cause: Cause, incarnation: int | None = None) -> Timeout:
+    return Timeout("t", call.call_id, epoch, incarnation, cause, _SENDER_BY_CAUSE[cause], 0)
 
 
-def hostile(call: ToolCall, record: CallRecord | None) -> Iterator[Event]:
+def iter_hostile_events(call: ToolCall, record: CallRecord | None) -> Iterator[Event]:
     """Yield events with arbitrary or missing epochs, wrong incarnations, bad payloads and the wrong reply type."""
-    live = 1 if record is None else record.live_epoch
+    live_epoch = 1 if record is None else record.live_epoch
     if record is not None:
         # Other arguments under the same call_id.
         yield ToolCall(
             "s", call.call_id, call.tool, b"seat 13", "j", 1000, call.policy, call.orphans, 8, "gateway", "hostile", 0
         )
-    for epoch in (None, 0, *range(1, live + 2)):
+    for epoch in (None, 0, *range(1, live_epoch + 2)):
         yield Timeout("t", call.call_id, epoch, 0, Cause.DEADLINE, "hostile", 0)
         for incarnation in (0, WRONG_INCARNATION):
             for outcome in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.UNKNOWN):
-                for payload in (HELD, ANOTHER, None, _TOO_LONG):
+                for payload in (SUCCESS_PAYLOAD, CONFLICTING_PAYLOAD, None, _OVERSIZED_PAYLOAD):
                     yield Result("h", call.call_id, epoch, incarnation, "h", outcome, payload, "hostile", 0)
             for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN):
                 yield Compensation("h", call.call_id, epoch, incarnation, "h", outcome, None, "hostile", 0)
-    yield Timeout("t", call.call_id, live, WRONG_INCARNATION, Cause.OPERATOR, "hostile", 0)
+    yield Timeout("t", call.call_id, live_epoch, WRONG_INCARNATION, Cause.OPERATOR, "hostile", 0)

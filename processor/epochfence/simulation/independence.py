@@ -13,15 +13,15 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
-from epochfence.simulation.explorer import NO_BOUND, Explorer, State
-from epochfence.simulation.explorer_fold import decide
+from epochfence.simulation.explorer import UNBOUNDED, Explorer, SearchState
+from epochfence.simulation.explorer_fold import decide_and_commit
 from epochfence.simulation.world import ExplorationSettings
 
 OTHER_CALL_ID = "8"
 
 
 @dataclass(frozen=True, slots=True)
-class Independence:
+class IndependenceResult:
     """The outcome of a two-call exploration. `broken` describes the first violation, if any."""
 
     states: int
@@ -34,46 +34,46 @@ class Independence:
     broken: str | None
 
 
-def explore_two(
-    settings: ExplorationSettings, max_steps: int | None = None, max_states: int = NO_BOUND
-) -> Independence:
+def explore_two_calls(
+    settings: ExplorationSettings, max_steps: int | None = None, max_states: int = UNBOUNDED
+) -> IndependenceResult:
     """Explore all interleavings of two calls breadth-first. `max_states` is checked only between levels."""
-    began = time.monotonic()
-    one = Explorer(settings)
-    levels = one.run().levels
-    watched = _IndependenceCheck(one)
-    frontier = [(one.start, one.start)]
-    seen: set[tuple[State, State]] = set(frontier)
+    started_at = time.monotonic()
+    explorer = Explorer(settings)
+    levels = explorer.run().states_per_depth
+    checker = _IndependenceCheck(explorer)
+    frontier = [(explorer.initial_state, explorer.initial_state)]
+    seen: set[tuple[SearchState, SearchState]] = set(frontier)
     depth = 0
-    broken = None
-    while frontier and broken is None and depth != max_steps and len(seen) < max_states:
-        frontier, broken = _level(frontier, seen, one, watched)
+    violation = None
+    while frontier and violation is None and depth != max_steps and len(seen) < max_states:
+        frontier, violation = _expand_frontier(frontier, seen, explorer, checker)
         depth += bool(frontier)
-    pairs = sum(a * b for i, a in enumerate(levels) for j, b in enumerate(levels) if i + j <= depth)
-    if broken is None and len(seen) != pairs:
-        broken = f"the states of two calls are {len(seen)}, and the pairs of the states of one are {pairs}"
-    return Independence(len(seen), pairs, depth, not frontier, time.monotonic() - began, broken)
+    expected_states = sum(a * b for i, a in enumerate(levels) for j, b in enumerate(levels) if i + j <= depth)
+    if violation is None and len(seen) != expected_states:
+        violation = f"the states of two calls are {len(seen)}, and the pairs of the states of one are {expected_states}"
+    return IndependenceResult(len(seen), expected_states, depth, not frontier, time.monotonic() - started_at, violation)
 
 
-Pair = tuple[State, State]
+StatePair = tuple[SearchState, SearchState]
 
 
-def _level(
-    frontier: list[Pair], seen: set[Pair], one: Explorer, watched: "_IndependenceCheck"
-) -> tuple[list[Pair], str | None]:
+def _expand_frontier(
+    frontier: list[StatePair], seen: set[StatePair], explorer: Explorer, checker: "_IndependenceCheck"
+) -> tuple[list[StatePair], str | None]:
     """Return the unseen pairs one step from `frontier`, and the first violation."""
-    found: list[Pair] = []
+    next_frontier: list[StatePair] = []
     for left, right in frontier:
-        broken = watched.pair(left[0], right[0]) or watched.pair(right[0], left[0])
-        if broken is not None:
-            return found, broken
-        pairs = [(after, right) for after in one.successors(left)]
-        pairs += [(left, after) for after in one.successors(right)]
+        violation = checker.find_violation(left[0], right[0]) or checker.find_violation(right[0], left[0])
+        if violation is not None:
+            return next_frontier, violation
+        pairs = [(after, right) for after in explorer.successors(left)]
+        pairs += [(left, after) for after in explorer.successors(right)]
         for pair in pairs:
             if pair not in seen:
                 seen.add(pair)
-                found.append(pair)
-    return found, None
+                next_frontier.append(pair)
+    return next_frontier, None
 
 
 class _IndependenceCheck:
@@ -82,30 +82,34 @@ class _IndependenceCheck:
     def __init__(self, explorer: Explorer) -> None:
         self._explorer = explorer
         self._call = explorer.call
-        self._known: dict[tuple[int, int], str | None] = {}
+        self._cache: dict[tuple[int, int], str | None] = {}
 
-    def pair(self, mine: int, other: int) -> str | None:
-        if (mine, other) not in self._known:
-            self._known[mine, other] = self._all_events(mine, other)
-        return self._known[mine, other]
+    def find_violation(self, record_id: int, other_id: int) -> str | None:
+        if (record_id, other_id) not in self._cache:
+            self._cache[record_id, other_id] = self._check_all_events(record_id, other_id)
+        return self._cache[record_id, other_id]
 
-    def _all_events(self, mine: int, other: int) -> str | None:
-        for event in self._explorer.events(mine):
-            broken = self._one(event, self._explorer.record(mine), self._explorer.record(other))
-            if broken is not None:
-                return broken
+    def _check_all_events(self, record_id: int, other_id: int) -> str | None:
+        for event in self._explorer.iter_tried_events(record_id):
+            violation = self._check_event(
+                event, self._explorer.get_record(record_id), self._explorer.get_record(other_id)
+            )
+            if violation is not None:
+                return violation
         return None
 
-    def _one(self, event: Event, mine: CallRecord | None, other: CallRecord | None) -> str | None:
+    def _check_event(self, event: Event, target: CallRecord | None, other_record: CallRecord | None) -> str | None:
         alone = Partition(Parameters())
         together = Partition(Parameters())
         neighbour = None
-        if other is not None:
-            neighbour = replace(other, call_id=OTHER_CALL_ID)
-        alone.load([record for record in (mine,) if record is not None])
-        together.load([record for record in (mine, neighbour) if record is not None])
-        decided: list[Decision] = [decide(alone, event), decide(together, event)]
-        if decided[0] != decided[1] or alone.calls.get(self._call.call_id) != together.calls.get(self._call.call_id):
+        if other_record is not None:
+            neighbour = replace(other_record, call_id=OTHER_CALL_ID)
+        alone.load([record for record in (target,) if record is not None])
+        together.load([record for record in (target, neighbour) if record is not None])
+        decisions: list[Decision] = [decide_and_commit(alone, event), decide_and_commit(together, event)]
+        if decisions[0] != decisions[1] or alone.calls.get(self._call.call_id) != together.calls.get(
+            self._call.call_id
+        ):
             return f"{type(event).__name__} of call {self._call.call_id} is decided otherwise beside another call"
         if together.calls.get(OTHER_CALL_ID) is not neighbour:
             return f"{type(event).__name__} of call {self._call.call_id} changed call {OTHER_CALL_ID}"

@@ -12,7 +12,7 @@ from epochfence.wire.jsonl import EventLine, LineError, read_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
 DEFAULT_PREFIX = "epochfence."
-_FOR_ITSELF = (Reason.MALFORMED, Reason.OVERSIZED, Reason.EXPIRED)
+_STATELESS_REJECTIONS = (Reason.MALFORMED, Reason.OVERSIZED, Reason.EXPIRED)
 
 
 class LineFold:
@@ -20,42 +20,44 @@ class LineFold:
 
     def __init__(self, parameters: Parameters) -> None:
         self.partition = Partition(parameters)
-        self.wrong: str | None = None
+        self.last_error: str | None = None
         """Why the last line could not be parsed or is invalid regardless of the call's state, or None."""
-        self._number = -1
+        self._offset = -1
 
     def skip(self) -> None:
         """Advance the offset past a blank line."""
-        self._number += 1
+        self._offset += 1
 
     def decide(self, line: bytes) -> Decision:
         """Decide one line, given without its newline. An unparsable line is rejected as UNDECODABLE."""
-        self._number += 1
-        self.wrong = None
+        self._offset += 1
+        self.last_error = None
         try:
-            read = read_event(line, self._number)
+            parsed = read_event(line, self._offset)
         except LineError as error:
-            self.wrong = str(error)
-            nowhere = Input("", 0, self._number, 0, "")
-            return self._end(self.partition.decide(None, None, "", True, nowhere, advances_stream_time=False))
-        event = self._with_incarnation(read)
-        at = Input(DEFAULT_PREFIX + TOPIC_OF_EVENT[type(event)], 0, self._number, read.timestamp_ms, event.event_id)
-        decision = self._end(self.partition.decide(event, event.call_id.encode(), event.call_id, True, at))
-        if decision.reason in _FOR_ITSELF:
-            found = find_fault(event, read.timestamp_ms, self.partition.parameters)
-            self.wrong = None if found is None else found.message
+            self.last_error = str(error)
+            placeholder = Input("", 0, self._offset, 0, "")
+            return self._commit(self.partition.decide(None, None, "", True, placeholder, advances_stream_time=False))
+        event = self._fill_defaults(parsed)
+        position = Input(
+            DEFAULT_PREFIX + TOPIC_OF_EVENT[type(event)], 0, self._offset, parsed.timestamp_ms, event.event_id
+        )
+        decision = self._commit(self.partition.decide(event, event.call_id.encode(), event.call_id, True, position))
+        if decision.reason in _STATELESS_REJECTIONS:
+            rejection = find_fault(event, parsed.timestamp_ms, self.partition.parameters)
+            self.last_error = None if rejection is None else rejection.message
         return decision
 
-    def _with_incarnation(self, read: EventLine) -> Event:
-        event = read.event
-        if read.incarnation_left_out:
+    def _fill_defaults(self, parsed: EventLine) -> Event:
+        event = parsed.event
+        if parsed.incarnation_left_out:
             assert type(event) is Result or type(event) is Compensation
             record = self.partition.calls.get(event.call_id)
             if record is not None and record.incarnation is not None:
                 event.incarnation = record.incarnation
         return event
 
-    def _end(self, decision: Decision) -> Decision:
+    def _commit(self, decision: Decision) -> Decision:
         self.partition.end_transaction(now_ms=None)
         self.partition.commit()
         return decision

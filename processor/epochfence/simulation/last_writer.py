@@ -45,7 +45,7 @@ class NaiveWrite(NamedTuple):
     ghost: bool
 
 
-_RESULTS = {
+_STATE_BY_OUTCOME = {
     Outcome.SUCCESS: NaiveState.HELD,
     Outcome.FAILURE: NaiveState.FAILED,
     Outcome.UNKNOWN: NaiveState.UNKNOWN,
@@ -60,32 +60,32 @@ class LastWriter:
         self._released: set[str] = set()
         """Calls that were released and not opened again."""
 
-    def hear(self, call_id: str, event: EventType, outcome: Outcome | None) -> NaiveWrite:
-        wrote = _written_by(event, outcome)
-        ghost = wrote is NaiveState.HELD and call_id in self._released
-        if wrote is NaiveState.OPEN:
+    def apply(self, call_id: str, event: EventType, outcome: Outcome | None) -> NaiveWrite:
+        new_state = _to_state(event, outcome)
+        ghost = new_state is NaiveState.HELD and call_id in self._released
+        if new_state is NaiveState.OPEN:
             self._released.discard(call_id)
-        elif wrote is NaiveState.RELEASED:
+        elif new_state is NaiveState.RELEASED:
             self._released.add(call_id)
-        if wrote is not None:
-            self.states[call_id] = wrote
+        if new_state is not None:
+            self.states[call_id] = new_state
         return NaiveWrite(call_id, self.states.get(call_id), ghost)
 
 
-def last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
+def run_last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
     """Return the state after each event. A None event represents an unparsable line."""
     planner = LastWriter()
-    return [NaiveWrite(None, None, False) if event is None else _heard(planner, event) for event in events]
+    return [NaiveWrite(None, None, False) if event is None else _apply_event(planner, event) for event in events]
 
 
-def _heard(planner: LastWriter, event: Event) -> NaiveWrite:
+def _apply_event(planner: LastWriter, event: Event) -> NaiveWrite:
     outcome = None
     if isinstance(event, Result | Compensation):
         outcome = event.outcome
-    return planner.hear(event.call_id, EVENT_TYPES[type(event)], outcome)
+    return planner.apply(event.call_id, EVENT_TYPES[type(event)], outcome)
 
 
-def _written_by(event: EventType, outcome: Outcome | None) -> NaiveState | None:
+def _to_state(event: EventType, outcome: Outcome | None) -> NaiveState | None:
     if event is EventType.TOOL_CALL:
         return NaiveState.OPEN
     if event is EventType.TIMEOUT:
@@ -93,11 +93,11 @@ def _written_by(event: EventType, outcome: Outcome | None) -> NaiveState | None:
     if event is EventType.RESULT:
         if outcome is None:
             return None
-        return _RESULTS.get(outcome)
+        return _STATE_BY_OUTCOME.get(outcome)
     if event is EventType.COMPENSATION and outcome is Outcome.OK:
         return NaiveState.RELEASED
     return None
 
 
-def is_broken(writes: Sequence[NaiveWrite]) -> bool:
+def has_ghost_write(writes: Sequence[NaiveWrite]) -> bool:
     return any(write.ghost for write in writes)

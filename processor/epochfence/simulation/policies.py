@@ -37,37 +37,37 @@ from epochfence.wire.schemas import TOPIC_OF_EVENT
 MAX_EXECUTIONS = 8
 """Tool runs sampled per call. Equals the default `max_epochs`."""
 MAX_COMPENSATIONS = 16
-LONGEST_MS = 600_000
+MAX_DURATION_MS = 600_000
 """Caps samples from the unbounded distributions."""
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class WorkloadProfile:
     """Parameters of the workload. Durations are lognormal, and rates are probabilities."""
 
-    between_calls_ms: int = 20
+    call_interval_ms: int = 20
     deadline_ms: int = 2_000
     """Measured from the dispatch."""
-    typical_ms: int = 400
-    spread: float = 0.6
+    median_execution_ms: int = 400
+    sigma: float = 0.6
     """The standard deviation of the logarithm of each duration."""
-    tail_chance: float = 0.05
+    tail_rate: float = 0.05
     """How often an execution or its response gets an extra Pareto-distributed delay."""
-    tail_from_ms: int = 1_000
+    tail_min_ms: int = 1_000
     tail_index: float = 1.2
-    answer_ms: int = 20
-    compensation_ms: int = 200
-    failure_chance: float = 0.03
-    lost_chance: float = 0.005
+    median_response_ms: int = 20
+    median_compensation_ms: int = 200
+    failure_rate: float = 0.03
+    loss_rate: float = 0.005
     """A lost request has neither an effect nor a result."""
-    duplicate_chance: float = 0.02
-    compensation_failure_chance: float = 0.02
+    duplicate_rate: float = 0.02
+    compensation_failure_rate: float = 0.02
 
 
 class SimulatedToolRun(NamedTuple):
     effect_after_ms: int
     """The time from the request to the effect."""
-    answer_after_ms: int
+    result_after_ms: int
     """The time from the effect to the delivery of the result."""
     fails: bool
     lost: bool
@@ -75,65 +75,65 @@ class SimulatedToolRun(NamedTuple):
 
 
 class SimulatedUndo(NamedTuple):
-    answer_after_ms: int
+    duration_ms: int
     fails: bool
 
 
-class CallDraw(NamedTuple):
+class CallSample(NamedTuple):
     """The pre-sampled random values of one call."""
 
-    starts_ms: int
+    start_ms: int
     executions: tuple[SimulatedToolRun, ...]
     compensations: tuple[SimulatedUndo, ...]
 
 
-def workload(seed: int, calls: int, shape: Shape) -> list[CallDraw]:
-    random = Random(seed)
+def generate_workload(seed: int, calls: int, profile: WorkloadProfile) -> list[CallSample]:
+    rng = Random(seed)
     return [
-        CallDraw(
-            number * shape.between_calls_ms,
-            tuple(_execution(random, shape) for _ in range(MAX_EXECUTIONS)),
-            tuple(_compensation_run(random, shape) for _ in range(MAX_COMPENSATIONS)),
+        CallSample(
+            number * profile.call_interval_ms,
+            tuple(_sample_tool_run(rng, profile) for _ in range(MAX_EXECUTIONS)),
+            tuple(_sample_undo(rng, profile) for _ in range(MAX_COMPENSATIONS)),
         )
         for number in range(calls)
     ]
 
 
-def _execution(random: Random, shape: Shape) -> SimulatedToolRun:
-    effect_ms = _lognormal(random, shape.typical_ms, shape.spread)
-    answer_ms = _lognormal(random, shape.answer_ms, shape.spread)
-    tail_ms = _pareto(random, shape.tail_from_ms, shape.tail_index)
-    in_the_tail = random.random() < shape.tail_chance
-    on_the_way = random.random() < 0.5
-    if in_the_tail and on_the_way:
-        answer_ms += tail_ms
-    elif in_the_tail:
+def _sample_tool_run(rng: Random, profile: WorkloadProfile) -> SimulatedToolRun:
+    effect_ms = _lognormal(rng, profile.median_execution_ms, profile.sigma)
+    response_ms = _lognormal(rng, profile.median_response_ms, profile.sigma)
+    tail_ms = _pareto(rng, profile.tail_min_ms, profile.tail_index)
+    is_outlier = rng.random() < profile.tail_rate
+    delays_response = rng.random() < 0.5
+    if is_outlier and delays_response:
+        response_ms += tail_ms
+    elif is_outlier:
         effect_ms += tail_ms
     fails, lost, duplicated = (
-        random.random() < chance for chance in (shape.failure_chance, shape.lost_chance, shape.duplicate_chance)
+        rng.random() < rate for rate in (profile.failure_rate, profile.loss_rate, profile.duplicate_rate)
     )
-    return SimulatedToolRun(effect_ms, answer_ms, fails, lost, duplicated)
+    return SimulatedToolRun(effect_ms, response_ms, fails, lost, duplicated)
 
 
-def _compensation_run(random: Random, shape: Shape) -> SimulatedUndo:
-    took_ms = _lognormal(random, shape.compensation_ms, shape.spread)
-    return SimulatedUndo(took_ms, random.random() < shape.compensation_failure_chance)
+def _sample_undo(rng: Random, profile: WorkloadProfile) -> SimulatedUndo:
+    duration_ms = _lognormal(rng, profile.median_compensation_ms, profile.sigma)
+    return SimulatedUndo(duration_ms, rng.random() < profile.compensation_failure_rate)
 
 
-def _lognormal(random: Random, median_ms: int, spread: float) -> int:
+def _lognormal(rng: Random, median_ms: int, sigma: float) -> int:
     # The Box-Muller method gives a normal distribution. 1 - random() is never 0.
-    normal = math.sqrt(-2 * math.log(1 - random.random())) * math.cos(2 * math.pi * random.random())
-    return min(LONGEST_MS, max(1, round(median_ms * math.exp(spread * normal))))
+    normal = math.sqrt(-2 * math.log(1 - rng.random())) * math.cos(2 * math.pi * rng.random())
+    return min(MAX_DURATION_MS, max(1, round(median_ms * math.exp(sigma * normal))))
 
 
-def _pareto(random: Random, from_ms: int, index: float) -> int:
-    return min(LONGEST_MS, round(from_ms / math.pow(1 - random.random(), 1 / index)))
+def _pareto(rng: Random, min_ms: int, index: float) -> int:
+    return min(MAX_DURATION_MS, round(min_ms / math.pow(1 - rng.random(), 1 / index)))
 
 
 # ---- the policies -----------------------------------------------------------------------------------------------
 
 
-DECISION_MS = 30
+DECISION_LATENCY_MS = 30
 """The time from sending an event until a reader has its committed decision."""
 
 
@@ -144,7 +144,7 @@ class Approach(StrEnum):
     WAIT = "wait"
 
 
-class Measured(NamedTuple):
+class PolicyMetrics(NamedTuple):
     """The results of one policy. The field names are part of the JSON output."""
 
     approach: Approach
@@ -171,34 +171,34 @@ class Measured(NamedTuple):
 class _SimulatedCall:
     """Ground truth and counters for one call."""
 
-    number: int
-    draw: CallDraw
+    index: int
+    sample: CallSample
     honours_key: bool
     effects: int = 0
-    landed: bool = False
-    doubled: bool = False
+    had_effect: bool = False
+    had_double_effect: bool = False
     released: bool = False
-    ghost: bool = False
+    had_ghost_write: bool = False
     tool_runs: int = 0
     compensations: int = 0
-    done: dict[str, str] = field(default_factory=dict)
+    undo_execution_by_key: dict[str, str] = field(default_factory=dict)
     """The compensator's deduplication table: idempotency key -> id of the execution that succeeded."""
-    outcome_ms: int | None = None
+    latency_ms: int | None = None
 
     @property
     def call_id(self) -> str:
-        return str(self.number)
+        return str(self.index)
 
-    def land(self) -> None:
-        if self.honours_key and self.landed:
+    def apply_effect(self) -> None:
+        if self.honours_key and self.had_effect:
             return
-        self.landed = True
+        self.had_effect = True
         self.effects += 1
-        self.doubled |= self.effects > 1
+        self.had_double_effect |= self.effects > 1
 
-    def end(self, now_ms: int) -> None:
-        if self.outcome_ms is None:
-            self.outcome_ms = now_ms - self.draw.starts_ms
+    def record_latency(self, now_ms: int) -> None:
+        if self.latency_ms is None:
+            self.latency_ms = now_ms - self.sample.start_ms
 
 
 class _Clock:
@@ -206,20 +206,20 @@ class _Clock:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self._number = 0
+        self._sequence = 0
         self._queue: list[tuple[int, int, Callable[[], None]]] = []
 
-    def after(self, delay_ms: int, act: Callable[[], None]) -> None:
-        self._number += 1
-        heapq.heappush(self._queue, (self.now_ms + delay_ms, self._number, act))
+    def schedule(self, delay_ms: int, action: Callable[[], None]) -> None:
+        self._sequence += 1
+        heapq.heappush(self._queue, (self.now_ms + delay_ms, self._sequence, action))
 
     def run(self) -> None:
         while self._queue:
-            self.now_ms, _, act = heapq.heappop(self._queue)
-            act()
+            self.now_ms, _, action = heapq.heappop(self._queue)
+            action()
 
 
-Answered = Callable[[Outcome, str], None]
+ResultCallback = Callable[[Outcome, str], None]
 """Called with the outcome and the execution id."""
 
 
@@ -229,77 +229,77 @@ class _SimulatedWorld:
     def __init__(self, clock: _Clock) -> None:
         self.clock = clock
 
-    def run_tool(self, call: _SimulatedCall, answered: Answered) -> None:
-        execution = call.draw.executions[min(call.tool_runs, len(call.draw.executions) - 1)]
+    def run_tool(self, call: _SimulatedCall, on_result: ResultCallback) -> None:
+        execution = call.sample.executions[min(call.tool_runs, len(call.sample.executions) - 1)]
         call.tool_runs += 1
-        name = f"tool-{call.tool_runs}"
+        execution_id = f"tool-{call.tool_runs}"
         if execution.lost:
             return
         outcome = Outcome.FAILURE if execution.fails else Outcome.SUCCESS
 
-        def ran() -> None:
+        def finish() -> None:
             if not execution.fails:
-                call.land()
+                call.apply_effect()
             for _ in range(1 + execution.duplicated):
-                self.clock.after(execution.answer_after_ms, lambda: answered(outcome, name))
+                self.clock.schedule(execution.result_after_ms, lambda: on_result(outcome, execution_id))
 
-        self.clock.after(execution.effect_after_ms, ran)
+        self.clock.schedule(execution.effect_after_ms, finish)
 
-    def compensate(self, call: _SimulatedCall, key: str, answered: Answered) -> None:
+    def compensate(self, call: _SimulatedCall, key: str, on_result: ResultCallback) -> None:
         """Remove the call's effects, or repeat the earlier OK if this key has already succeeded."""
-        if key in call.done:
-            self.clock.after(1, lambda: answered(Outcome.OK, call.done[key]))
+        if key in call.undo_execution_by_key:
+            self.clock.schedule(1, lambda: on_result(Outcome.OK, call.undo_execution_by_key[key]))
             return
-        run = call.draw.compensations[min(call.compensations, len(call.draw.compensations) - 1)]
+        run = call.sample.compensations[min(call.compensations, len(call.sample.compensations) - 1)]
         call.compensations += 1
-        name = f"compensation-{call.compensations}"
+        execution_id = f"compensation-{call.compensations}"
 
-        def ran() -> None:
+        def finish() -> None:
             if not run.fails:
                 call.effects = 0
-                call.done.setdefault(key, name)
-            answered(Outcome.FAILED if run.fails else Outcome.OK, name)
+                call.undo_execution_by_key.setdefault(key, execution_id)
+            on_result(Outcome.FAILED if run.fails else Outcome.OK, execution_id)
 
-        self.clock.after(run.answer_after_ms, ran)
+        self.clock.schedule(run.duration_ms, finish)
 
 
 class _LastWriterPlanner:
     """Runs the tool directly, compensates at the deadline, and lets every event overwrite the state."""
 
-    def __init__(self, clock: _Clock, world: _SimulatedWorld, shape: Shape) -> None:
+    def __init__(self, clock: _Clock, world: _SimulatedWorld, profile: WorkloadProfile) -> None:
         self._clock = clock
         self._world = world
-        self._shape = shape
+        self._profile = profile
         self._writer = LastWriter()
 
     def start(self, call: _SimulatedCall) -> None:
-        self._hear(call, ToolCall, None)
-        self._world.run_tool(call, lambda outcome, _: self._answered(call, outcome))
-        self._clock.after(self._shape.deadline_ms, lambda: self._deadline(call))
+        self._apply(call, ToolCall, None)
+        self._world.run_tool(call, lambda outcome, _: self._on_result(call, outcome))
+        self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call))
 
-    def _answered(self, call: _SimulatedCall, outcome: Outcome) -> None:
-        self._hear(call, Result, outcome)
-        call.end(self._clock.now_ms)
+    def _on_result(self, call: _SimulatedCall, outcome: Outcome) -> None:
+        self._apply(call, Result, outcome)
+        call.record_latency(self._clock.now_ms)
 
-    def _deadline(self, call: _SimulatedCall) -> None:
-        if call.outcome_ms is None:
-            self._hear(call, Timeout, None)
-            call.end(self._clock.now_ms)
+    def _on_deadline(self, call: _SimulatedCall) -> None:
+        if call.latency_ms is None:
+            self._apply(call, Timeout, None)
+            call.record_latency(self._clock.now_ms)
             self._compensate(call)
 
     def _compensate(self, call: _SimulatedCall) -> None:
         key = f"{call.call_id}:release"
-        self._world.compensate(call, key, lambda outcome, _: self._compensated(call, outcome))
+        self._world.compensate(call, key, lambda outcome, _: self._on_compensation(call, outcome))
 
-    def _compensated(self, call: _SimulatedCall, outcome: Outcome) -> None:
-        self._hear(call, Compensation, outcome)
+    def _on_compensation(self, call: _SimulatedCall, outcome: Outcome) -> None:
+        self._apply(call, Compensation, outcome)
         if outcome is not Outcome.OK:
             self._compensate(call)
 
-    def _hear(self, call: _SimulatedCall, kind: type, outcome: Outcome | None) -> None:
-        call.ghost |= self._writer.hear(call.call_id, EVENT_TYPES[kind], outcome).ghost
+    def _apply(self, call: _SimulatedCall, event_class: type, outcome: Outcome | None) -> None:
+        call.had_ghost_write |= self._writer.apply(call.call_id, EVENT_TYPES[event_class], outcome).ghost
 
-    def contradicts(self, call: _SimulatedCall) -> bool:
+    def has_effect_mismatch(self, call: _SimulatedCall) -> bool:
         return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)
 
 
@@ -307,58 +307,65 @@ class _FencedPlanner:
     """Sends events to an in-memory processor and acts only on its decisions."""
 
     def __init__(
-        self, clock: _Clock, world: _SimulatedWorld, shape: Shape, policy: Policy, asks_at_deadline: bool
+        self, clock: _Clock, world: _SimulatedWorld, profile: WorkloadProfile, policy: Policy, sends_timeouts: bool
     ) -> None:
         self._clock = clock
         self._world = world
-        self._shape = shape
+        self._profile = profile
         self._policy = policy
-        self._asks_at_deadline = asks_at_deadline
+        self._sends_timeouts = sends_timeouts
         self._partition = Partition(Parameters())
         self._offset = 0
 
     def start(self, call: _SimulatedCall) -> None:
         now_ms = self._clock.now_ms
-        deadline_ms = self._shape.deadline_ms
+        deadline_ms = self._profile.deadline_ms
         key = f"key of {call.call_id}"
         policy = self._policy
         orphans = Orphans.COMPENSATE
-        self._say(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
+        self._send(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
 
-    def _say(self, call: _SimulatedCall, event: Event) -> None:
+    def _send(self, call: _SimulatedCall, event: Event) -> None:
         """Decide the event now and deliver the decision after DECISION_LATENCY_MS."""
         topic = TOPIC_OF_EVENT[type(event)]
-        at = Input(topic, 0, self._offset, self._clock.now_ms, "")
+        position = Input(topic, 0, self._offset, self._clock.now_ms, "")
         self._offset += 1
-        decision = self._partition.decide(event, call.call_id.encode(), call.call_id, True, at)
+        decision = self._partition.decide(event, call.call_id.encode(), call.call_id, True, position)
         self._partition.end_transaction(None)
         self._partition.commit()
-        self._clock.after(DECISION_MS, lambda: self._read(call, decision))
+        self._clock.schedule(DECISION_LATENCY_MS, lambda: self._on_decision(call, decision))
 
-    def _read(self, call: _SimulatedCall, decision: Decision) -> None:
+    def _on_decision(self, call: _SimulatedCall, decision: Decision) -> None:
         if decision.verdict is Verdict.COMMIT:
-            call.ghost |= call.released and decision.committed_outcome is Outcome.SUCCESS
-            call.end(self._clock.now_ms)
+            call.had_ghost_write |= call.released and decision.committed_outcome is Outcome.SUCCESS
+            call.record_latency(self._clock.now_ms)
         dispatch = decision.dispatch
         if dispatch is None:
             return
         if dispatch.action is Action.CALL:
-            self._world.run_tool(call, lambda outcome, run: self._say(call, _result(call, dispatch, outcome, run)))
+            self._world.run_tool(
+                call,
+                lambda outcome, execution_id: self._send(call, _build_result(call, dispatch, outcome, execution_id)),
+            )
         else:
             call.released = True
             key = dispatch.idempotency_key
             self._world.compensate(
-                call, key, lambda outcome, run: self._say(call, _compensation(call, dispatch, outcome, run))
+                call,
+                key,
+                lambda outcome, execution_id: self._send(
+                    call, _build_compensation(call, dispatch, outcome, execution_id)
+                ),
             )
-        if self._asks_at_deadline:
-            self._clock.after(self._shape.deadline_ms, lambda: self._deadline(call, dispatch))
+        if self._sends_timeouts:
+            self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call, dispatch))
 
-    def _deadline(self, call: _SimulatedCall, dispatch: Dispatch) -> None:
+    def _on_deadline(self, call: _SimulatedCall, dispatch: Dispatch) -> None:
         record = self._partition.calls[call.call_id]
         if record.live_epoch == dispatch.epoch and not record.live_epoch_is_done:
-            self._say(call, Timeout("", call.call_id, dispatch.epoch, dispatch.incarnation, Cause.DEADLINE, "p", 0))
+            self._send(call, Timeout("", call.call_id, dispatch.epoch, dispatch.incarnation, Cause.DEADLINE, "p", 0))
 
-    def contradicts(self, call: _SimulatedCall) -> bool:
+    def has_effect_mismatch(self, call: _SimulatedCall) -> bool:
         """Return whether the committed outcome disagrees with the real effects without the call being flagged."""
         record = self._partition.calls[call.call_id]
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
@@ -366,16 +373,16 @@ class _FencedPlanner:
         return call.effects != (record.committed_outcome is Outcome.SUCCESS)
 
 
-def _result(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, run: str) -> Result:
+def _build_result(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> Result:
     payload = b"" if outcome is Outcome.SUCCESS else None
-    return Result("", call.call_id, dispatch.epoch, dispatch.incarnation, run, outcome, payload, "g", 0)
+    return Result("", call.call_id, dispatch.epoch, dispatch.incarnation, execution_id, outcome, payload, "g", 0)
 
 
-def _compensation(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, run: str) -> Compensation:
-    return Compensation("", call.call_id, dispatch.epoch, dispatch.incarnation, run, outcome, None, "c", 0)
+def _build_compensation(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> Compensation:
+    return Compensation("", call.call_id, dispatch.epoch, dispatch.incarnation, execution_id, outcome, None, "c", 0)
 
 
-SIDES = (
+VARIANTS = (
     (Approach.LAST_WRITER, True),
     (Approach.COMPENSATE, True),
     (Approach.REPLAY, True),
@@ -385,50 +392,52 @@ SIDES = (
 """(policy, whether the tool honours its idempotency key). The key only matters for replay."""
 
 
-def side_by_side(seed: int, calls: int, shape: Shape | None = None) -> list[Measured]:
+def compare_policies(seed: int, calls: int, profile: WorkloadProfile | None = None) -> list[PolicyMetrics]:
     """Run every policy on the same calls."""
-    shape = shape or Shape()
-    draws = workload(seed, calls, shape)
-    return [measure(draws, shape, approach, honours_key) for approach, honours_key in SIDES]
+    profile = profile or WorkloadProfile()
+    samples = generate_workload(seed, calls, profile)
+    return [measure(samples, profile, approach, honours_key) for approach, honours_key in VARIANTS]
 
 
-def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_honours_key: bool) -> Measured:
+def measure(
+    samples: Sequence[CallSample], profile: WorkloadProfile, approach: Approach, tool_honours_key: bool
+) -> PolicyMetrics:
     """Run one policy on the calls until no action is left."""
     clock = _Clock()
     world = _SimulatedWorld(clock)
     planner: _LastWriterPlanner | _FencedPlanner
     if approach is Approach.LAST_WRITER:
-        planner = _LastWriterPlanner(clock, world, shape)
+        planner = _LastWriterPlanner(clock, world, profile)
     else:
         policy = Policy.REPLAY if approach is Approach.REPLAY else Policy.COMPENSATE
-        planner = _FencedPlanner(clock, world, shape, policy, approach is not Approach.WAIT)
-    calls = [_SimulatedCall(number, draw, tool_honours_key) for number, draw in enumerate(draws)]
+        planner = _FencedPlanner(clock, world, profile, policy, approach is not Approach.WAIT)
+    calls = [_SimulatedCall(number, sample, tool_honours_key) for number, sample in enumerate(samples)]
     for call in calls:
-        clock.after(call.draw.starts_ms, lambda call=call: planner.start(call))  # type: ignore[misc]
+        clock.schedule(call.sample.start_ms, lambda call=call: planner.start(call))  # type: ignore[misc]
     clock.run()
-    times_ms = sorted(call.outcome_ms for call in calls if call.outcome_ms is not None)
-    return Measured(
+    latencies_ms = sorted(call.latency_ms for call in calls if call.latency_ms is not None)
+    return PolicyMetrics(
         approach,
         tool_honours_key,
         len(calls),
-        ghosts=sum(call.ghost for call in calls),
-        contradictions=sum(call.outcome_ms is not None and planner.contradicts(call) for call in calls),
-        double_effects=sum(call.doubled for call in calls),
+        ghosts=sum(call.had_ghost_write for call in calls),
+        contradictions=sum(call.latency_ms is not None and planner.has_effect_mismatch(call) for call in calls),
+        double_effects=sum(call.had_double_effect for call in calls),
         tool_runs=sum(call.tool_runs for call in calls),
         compensations=sum(call.compensations for call in calls),
         extra_compensations=sum(max(0, call.compensations - 1) for call in calls),
-        without_outcome=len(calls) - len(times_ms),
-        p50_ms=_quantile(times_ms, 0.5),
-        p99_ms=_quantile(times_ms, 0.99),
-        max_ms=_quantile(times_ms, 1.0),
+        without_outcome=len(calls) - len(latencies_ms),
+        p50_ms=_quantile(latencies_ms, 0.5),
+        p99_ms=_quantile(latencies_ms, 0.99),
+        max_ms=_quantile(latencies_ms, 1.0),
     )
 
 
-def _quantile(sorted_ms: Sequence[int], part: float) -> int | None:
+def _quantile(sorted_ms: Sequence[int], fraction: float) -> int | None:
     """Return the nearest-rank quantile."""
     if not sorted_ms:
         return None
-    return sorted_ms[math.ceil(part * len(sorted_ms)) - 1]
+    return sorted_ms[math.ceil(fraction * len(sorted_ms)) - 1]
 
 
 # ---- the output of `epochfence simulate --policies` --------------------------------------------------------------
@@ -448,26 +457,32 @@ _COLUMNS = (
 )
 
 
-def narrow(measured: Sequence[Measured], width: int) -> list[str]:
+def format_narrow(results: Sequence[PolicyMetrics], width: int) -> list[str]:
     """Format the results as a wrapped list, for terminals too narrow for the table."""
     lines = []
-    for one in measured:
-        _, _, _, *numbers = one
+    for metrics in results:
+        _, _, _, *numbers = metrics
         pairs = [f"{name}\u00a0{'-' if n is None else n}" for (name, _), n in zip(_COLUMNS[1:], numbers, strict=True)]
-        lines += [named(one), *wrap("  ".join(pairs), width, initial_indent="  ", subsequent_indent="  ")]
+        lines += [
+            format_policy_name(metrics),
+            *wrap("  ".join(pairs), width, initial_indent="  ", subsequent_indent="  "),
+        ]
     return [line.replace("\u00a0", " ") for line in (*lines, *wrap(" ".join(LEGEND), width))]
 
 
-def table(measured: Sequence[Measured]) -> list[str]:
+def format_table(results: Sequence[PolicyMetrics]) -> list[str]:
     lines = [
-        "".join(f"{name:<{width}}" if at == 0 else f"{name:>{width}}" for at, (name, width) in enumerate(_COLUMNS))
+        "".join(
+            f"{name:<{width}}" if column == 0 else f"{name:>{width}}" for column, (name, width) in enumerate(_COLUMNS)
+        )
     ]
-    for one in measured:
-        _, _, _, *numbers = one
+    for metrics in results:
+        _, _, _, *numbers = metrics
         cells = ["-" if number is None else str(number) for number in numbers]
         widths = [width for _, width in _COLUMNS[1:]]
         lines.append(
-            f"{named(one):<35}" + "".join(f"{cell:>{width}}" for cell, width in zip(cells, widths, strict=True))
+            f"{format_policy_name(metrics):<35}"
+            + "".join(f"{cell:>{width}}" for cell, width in zip(cells, widths, strict=True))
         )
     return lines
 
@@ -479,9 +494,9 @@ LEGEND = (
 )
 
 
-def named(one: Measured) -> str:
-    if one.approach is not Approach.REPLAY:
-        return one.approach
-    if one.tool_honours_key:
-        return f"{one.approach}, tool honours its key"
-    return f"{one.approach}, tool ignores its key"
+def format_policy_name(metrics: PolicyMetrics) -> str:
+    if metrics.approach is not Approach.REPLAY:
+        return metrics.approach
+    if metrics.tool_honours_key:
+        return f"{metrics.approach}, tool honours its key"
+    return f"{metrics.approach}, tool ignores its key"

@@ -26,7 +26,7 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 
-REMEMBERED_ORPHANS = 32
+MAX_REMEMBERED_ORPHANS = 32
 
 Commit = tuple[int, CommittedBy, Outcome, int]
 """(epoch, committed_by, outcome, seq)"""
@@ -43,7 +43,7 @@ class Failure(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Life:
+class _TrackedCall:
     """The state of one incarnation of a call, as reconstructed from its decisions."""
 
     incarnation: int | None
@@ -52,7 +52,7 @@ class _Life:
     call_seq: int
     max_body_bytes: int
     max_epochs: int = 0
-    clean_up_wanted: bool = False
+    compensates_orphans: bool = False
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
     """(action, epoch) of each dispatch. Only replies to these may commit."""
     commit: Commit | None = None
@@ -66,15 +66,15 @@ class _Life:
     first_ok_execution: str | None = None
 
     @property
-    def released(self) -> bool:
+    def has_sent_compensation(self) -> bool:
         return self.compensation_key is not None
 
     @property
-    def held(self) -> bool:
+    def has_committed_success(self) -> bool:
         return self.commit is not None and self.commit[1:3] == (CommittedBy.RESULT, Outcome.SUCCESS)
 
     @property
-    def closed(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the call is neither in flight nor unsettled, and so may expire."""
         if self.status is Status.CANCELLED:
             return True
@@ -82,7 +82,7 @@ class _Life:
         return done and not self.unsettled
 
 
-def check(
+def check_properties(
     events: Sequence[Event | None],
     decisions: Sequence[Decision],
     max_body_bytes: int = Parameters().max_body_bytes,
@@ -95,294 +95,324 @@ def check(
     """
     if len(events) != len(decisions):
         return [Failure(len(decisions), f"{len(events)} events have {len(decisions)} decisions")]
-    lives: dict[str, _Life] = {}
+    calls_by_id: dict[str, _TrackedCall] = {}
     failures = []
-    for number, (event, decision) in enumerate(zip(events, decisions, strict=True)):
-        offset = offsets[number] if offsets else number  # a blank line leaves a gap
-        broken = [*_numbered(number, offset, decision), *_step(lives, event, decision, max_body_bytes)]
-        failures += [Failure(offset, why) for why in broken]
+    for index, (event, decision) in enumerate(zip(events, decisions, strict=True)):
+        offset = offsets[index] if offsets else index  # a blank line leaves a gap
+        violations = [
+            *_check_sequence(index, offset, decision),
+            *_check_decision(calls_by_id, event, decision, max_body_bytes),
+        ]
+        failures += [Failure(offset, violation) for violation in violations]
     return failures
 
 
-def _numbered(number: int, offset: int, decision: Decision) -> list[str]:
-    if decision.seq == number + 1 and decision.input.offset == offset:
+def _check_sequence(index: int, offset: int, decision: Decision) -> list[str]:
+    if decision.seq == index + 1 and decision.input.offset == offset:
         return []
     return [f"seq {decision.seq} answers offset {decision.input.offset}: one is lost or decided twice"]
 
 
-def _step(lives: dict[str, _Life], event: Event | None, decision: Decision, max_body_bytes: int) -> list[str]:
+def _check_decision(
+    calls_by_id: dict[str, _TrackedCall], event: Event | None, decision: Decision, max_body_bytes: int
+) -> list[str]:
     if event is None:
         rejected = decision.reason is Reason.UNDECODABLE
-        wrong = [] if rejected else ["a record that is no event did not get UNDECODABLE"]
-        return _about_no_record(None, None, decision) + wrong
-    life = lives.get(event.call_id)
+        decode_violations = [] if rejected else ["a record that is no event did not get UNDECODABLE"]
+        return _check_unknown_call(None, None, decision) + decode_violations
+    call = calls_by_id.get(event.call_id)
     if decision.call_seq == 0:
-        return _about_no_record(life, event, decision)
+        return _check_unknown_call(call, event, decision)
     if decision.call_seq == 1:
-        lives[event.call_id], broken = _begun(event, decision, max_body_bytes)
-        return broken + (["an open call was opened again"] if life is not None and not life.closed else [])
-    if life is None:
+        calls_by_id[event.call_id], violations = _start_tracking(event, decision, max_body_bytes)
+        return violations + (["an open call was opened again"] if call is not None and not call.is_closed else [])
+    if call is None:
         return ["a decision is about a call that was never opened"]
-    broken = [why for rule in RULES if (why := rule(life, event, decision)) is not None]
-    _learn(life, event, decision)
-    return broken
+    violations = [violation for rule in RULES if (violation := rule(call, event, decision)) is not None]
+    _apply_decision(call, event, decision)
+    return violations
 
 
-def _about_no_record(life: _Life | None, event: Event | None, decision: Decision) -> list[str]:
-    broken = []
+def _check_unknown_call(call: _TrackedCall | None, event: Event | None, decision: Decision) -> list[str]:
+    violations = []
     if decision.verdict is not Verdict.REJECT or decision.dispatch is not None or decision.status is not None:
-        broken.append("a decision about an unknown call must be a REJECT without a dispatch or a status")
-    if decision.reason is Reason.UNKNOWN_CALL and life is not None and not life.closed:
-        broken.append("a call that is still open was forgotten")
-    known = decision.reason in (Reason.UNKNOWN_CALL, Reason.MALFORMED, Reason.OVERSIZED)
-    if known and event is not None and event.call_id and decision.orphaned_effect != _tells_of_effect(event):
+        violations.append("a decision about an unknown call must be a REJECT without a dispatch or a status")
+    if decision.reason is Reason.UNKNOWN_CALL and call is not None and not call.is_closed:
+        violations.append("a call that is still open was forgotten")
+    must_flag_effects = decision.reason in (Reason.UNKNOWN_CALL, Reason.MALFORMED, Reason.OVERSIZED)
+    if (
+        must_flag_effects
+        and event is not None
+        and event.call_id
+        and decision.orphaned_effect != _may_have_effect(event)
+    ):
         if decision.orphaned_effect:
-            broken.append("an event for an unknown call reports no effect, but orphaned_effect is set")
+            violations.append("an event for an unknown call reports no effect, but orphaned_effect is set")
         else:
-            broken.append("a result for an unknown call reports a possible effect, but orphaned_effect is not set")
-    return broken
+            violations.append("a result for an unknown call reports a possible effect, but orphaned_effect is not set")
+    return violations
 
 
-def _begun(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_Life, list[str]]:
+def _start_tracking(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_TrackedCall, list[str]]:
     """Check a call's first decision (an open, or a cancellation by an early Timeout). Return state and violations."""
-    life = _Life(decision.incarnation, decision.live_epoch, decision.status or Status.INFLIGHT, 1, max_body_bytes)
-    _note_dispatch(life, decision.dispatch)
+    call = _TrackedCall(
+        decision.incarnation, decision.live_epoch, decision.status or Status.INFLIGHT, 1, max_body_bytes
+    )
+    _record_dispatch(call, decision.dispatch)
     if type(event) is ToolCall:
-        life.max_epochs = event.max_epochs
-        life.clean_up_wanted = event.orphans is Orphans.COMPENSATE
+        call.max_epochs = event.max_epochs
+        call.compensates_orphans = event.orphans is Orphans.COMPENSATE
         token = (decision.input.offset, 1)
-        good = decision.verdict is Verdict.OPEN and life.status is Status.INFLIGHT and not life.released
-        opened = good and _token(decision.dispatch) == token == (decision.incarnation, decision.live_epoch)
-        return life, [] if opened else ["a call did not open in epoch 1 of its own offset, with a CALL"]
-    good = type(event) is Timeout and event.epoch == 1 and decision.verdict is Verdict.FENCE
-    cancelled = good and life.status is Status.CANCELLED and (decision.incarnation, decision.live_epoch) == (None, 2)
+        is_valid = (
+            decision.verdict is Verdict.OPEN and call.status is Status.INFLIGHT and not call.has_sent_compensation
+        )
+        opened = is_valid and _get_fence_token(decision.dispatch) == token == (
+            decision.incarnation,
+            decision.live_epoch,
+        )
+        return call, [] if opened else ["a call did not open in epoch 1 of its own offset, with a CALL"]
+    is_valid = type(event) is Timeout and event.epoch == 1 and decision.verdict is Verdict.FENCE
+    cancelled = (
+        is_valid and call.status is Status.CANCELLED and (decision.incarnation, decision.live_epoch) == (None, 2)
+    )
     if cancelled and decision.dispatch is None:
-        return life, []
-    return life, ["an incarnation of a call began without its ToolCall and without a timeout of epoch 1"]
+        return call, []
+    return call, ["an incarnation of a call began without its ToolCall and without a timeout of epoch 1"]
 
 
-def _token(dispatch: Dispatch | None) -> tuple[int, int] | None:
+def _get_fence_token(dispatch: Dispatch | None) -> tuple[int, int] | None:
     if dispatch is None:
         return None
     return (dispatch.incarnation, dispatch.epoch)
 
 
-def _of_this_life(life: _Life, event: Event) -> bool:
+def _matches_incarnation(call: _TrackedCall, event: Event) -> bool:
     if type(event) is ToolCall:
         return True
     if event.incarnation is None:
         return type(event) is Timeout
-    return life.incarnation is not None and event.incarnation in (life.incarnation, -1)
+    return call.incarnation is not None and event.incarnation in (call.incarnation, -1)
 
 
-def _tells_of_effect(event: Event) -> bool:
+def _may_have_effect(event: Event) -> bool:
     return type(event) is Result and event.outcome in (Outcome.SUCCESS, Outcome.UNKNOWN)
 
 
 # ---- properties: each returns a violation message or None ------------------------------------------------------------
 
-Rule = Callable[[_Life, Event, Decision], str | None]
+PropertyCheck = Callable[[_TrackedCall, Event, Decision], str | None]
 
 
-def _no_gap(life: _Life, event: Event, decision: Decision) -> str | None:
-    if decision.call_seq != life.call_seq + 1:
-        return f"call_seq went from {life.call_seq} to {decision.call_seq}"
-    if decision.incarnation == life.incarnation:
+def _check_continuity(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    if decision.call_seq != call.call_seq + 1:
+        return f"call_seq went from {call.call_seq} to {decision.call_seq}"
+    if decision.incarnation == call.incarnation:
         return None
     return "the incarnation changed without a new ToolCall"
 
 
-def _epochs_never_fall(life: _Life, event: Event, decision: Decision) -> str | None:
-    if decision.live_epoch < life.live_epoch:
-        return f"the live epoch fell from {life.live_epoch} to {decision.live_epoch}"
-    if decision.live_epoch > life.live_epoch + 1:
-        return f"the live epoch jumped from {life.live_epoch} to {decision.live_epoch}"
+def _check_epoch_monotonic(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    if decision.live_epoch < call.live_epoch:
+        return f"the live epoch fell from {call.live_epoch} to {decision.live_epoch}"
+    if decision.live_epoch > call.live_epoch + 1:
+        return f"the live epoch jumped from {call.live_epoch} to {decision.live_epoch}"
     return None
 
 
-def _fence_before_dispatch(life: _Life, event: Event, decision: Decision) -> str | None:
+def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     dispatch = decision.dispatch
-    raised = decision.live_epoch > life.live_epoch
+    epoch_advanced = decision.live_epoch > call.live_epoch
     if dispatch is None:
-        if not raised:
+        if not epoch_advanced:
             return None
         return "the epoch was raised without a dispatch"
-    if not raised:
-        return f"a {dispatch.action} was dispatched without a fence before it: epoch {life.live_epoch} is still live"
-    if _token(dispatch) != (decision.incarnation, decision.live_epoch):
-        return f"a dispatch has the fence token {_token(dispatch)} instead of the live one"
-    if dispatch.action is Action.CALL and life.released:
+    if not epoch_advanced:
+        return f"a {dispatch.action} was dispatched without a fence before it: epoch {call.live_epoch} is still live"
+    if _get_fence_token(dispatch) != (decision.incarnation, decision.live_epoch):
+        return f"a dispatch has the fence token {_get_fence_token(dispatch)} instead of the live one"
+    if dispatch.action is Action.CALL and call.has_sent_compensation:
         return "a CALL was dispatched after a compensation"
     return None
 
 
-def _only_the_live_epoch_is_heard(life: _Life, event: Event, decision: Decision) -> str | None:
+def _check_only_live_epoch_accepted(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     if decision.verdict is Verdict.REJECT or type(event) is ToolCall:
         if decision.verdict is Verdict.REJECT:
             return None
         return "a second ToolCall was not rejected"
-    if not _of_this_life(life, event):
-        return f"{decision.verdict} for incarnation {event.incarnation}, and the call's is {life.incarnation}"
-    if event.epoch != life.live_epoch:
-        return f"{decision.verdict} for epoch {event.epoch} while {life.live_epoch} was live"
+    if not _matches_incarnation(call, event):
+        return f"{decision.verdict} for incarnation {event.incarnation}, and the call's is {call.incarnation}"
+    if event.epoch != call.live_epoch:
+        return f"{decision.verdict} for epoch {event.epoch} while {call.live_epoch} was live"
     return None
 
 
-def _one_commit(life: _Life, event: Event, decision: Decision) -> str | None:
-    stated = _stated_commit(decision)
+def _check_single_commit(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    reported = _extract_commit(decision)
     if decision.verdict is not Verdict.COMMIT:
-        if stated == life.commit:
+        if reported == call.commit:
             return None
-        return f"the commit changed from {life.commit} to {stated} without a COMMIT"
-    if life.commit is not None:
-        return f"epoch {decision.committed_epoch} committed, and epoch {life.commit[0]} had committed already"
+        return f"the commit changed from {call.commit} to {reported} without a COMMIT"
+    if call.commit is not None:
+        return f"epoch {decision.committed_epoch} committed, and epoch {call.commit[0]} had committed already"
     if type(event) is Timeout or type(event) is ToolCall:
         return "an event that is not an answer committed"
-    by = CommittedBy.RESULT if type(event) is Result else CommittedBy.COMPENSATION
-    if stated != (life.live_epoch, by, event.outcome, decision.seq) or decision.status is not Status.COMMITTED:
-        return f"a COMMIT has {stated}, which is not the answer in the live epoch"
+    committed_by = CommittedBy.RESULT if type(event) is Result else CommittedBy.COMPENSATION
+    if (
+        reported != (call.live_epoch, committed_by, event.outcome, decision.seq)
+        or decision.status is not Status.COMMITTED
+    ):
+        return f"a COMMIT has {reported}, which is not the answer in the live epoch"
     if event.outcome not in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.OK):
         return f"the outcome {event.outcome} committed"
-    action = Action.CALL if by is CommittedBy.RESULT else Action.COMPENSATE
-    if (action, life.live_epoch) not in life.dispatched:
-        return f"a {by} committed in an epoch in which no {action} was dispatched"
-    if by is CommittedBy.RESULT and decision.payload != event.payload:
+    action = Action.CALL if committed_by is CommittedBy.RESULT else Action.COMPENSATE
+    if (action, call.live_epoch) not in call.dispatched:
+        return f"a {committed_by} committed in an epoch in which no {action} was dispatched"
+    if committed_by is CommittedBy.RESULT and decision.payload != event.payload:
         return "a COMMIT has another payload than the result"
     return None
 
 
-def _no_ghost_write(life: _Life, event: Event, decision: Decision) -> str | None:
+def _check_no_ghost_write(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     committed = decision.verdict is Verdict.COMMIT and type(event) is Result
-    if committed and life.released:
+    if committed and call.has_sent_compensation:
         return (
             f"ghost write: {decision.committed_outcome} of epoch {decision.committed_epoch} was committed after a "
             "compensation had been sent"
         )
     dispatch = decision.dispatch
-    if life.held and dispatch is not None and dispatch.action is Action.COMPENSATE:
+    if call.has_committed_success and dispatch is not None and dispatch.action is Action.COMPENSATE:
         return f"epoch {dispatch.epoch} undoes the effect that epoch {decision.committed_epoch} has committed"
     return None
 
 
-def _settles_only_a_clean_up(life: _Life, event: Event, decision: Decision) -> str | None:
+def _check_settle_ends_clean_up(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     if decision.verdict is not Verdict.SETTLE:
         return None
-    asked = (Action.COMPENSATE, life.live_epoch) in life.dispatched
+    was_dispatched = (Action.COMPENSATE, call.live_epoch) in call.dispatched
     if (
-        asked
+        was_dispatched
         and type(event) is Compensation
         and event.outcome is Outcome.OK
-        and life.commit is not None
-        and life.live_epoch not in (life.commit[0], life.settled_epoch)
+        and call.commit is not None
+        and call.live_epoch not in (call.commit[0], call.settled_epoch)
     ):
         return None
     return "a SETTLE was not for a clean-up in flight"
 
 
-def _orphans_are_flagged(life: _Life, event: Event, decision: Decision) -> str | None:
-    if decision.orphaned_effect == _is_orphan(life, event, decision):
+def _check_orphan_flag(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    if decision.orphaned_effect == _is_orphan(call, event, decision):
         return None
     if decision.orphaned_effect:
         return "an effect was flagged as orphaned, but belongs to a commit or an open epoch, or was flagged before"
     return "an effect that belongs to no commit was rejected and not flagged"
 
 
-def _is_orphan(life: _Life, event: Event, decision: Decision) -> bool:
-    if type(event) is not Result or not _tells_of_effect(event) or decision.verdict is not Verdict.REJECT:
+def _is_orphan(call: _TrackedCall, event: Event, decision: Decision) -> bool:
+    if type(event) is not Result or not _may_have_effect(event) or decision.verdict is not Verdict.REJECT:
         return False
-    if not _of_this_life(life, event):
+    if not _matches_incarnation(call, event):
         return True
-    if life.status is Status.INFLIGHT or life.held:
+    if call.status is Status.INFLIGHT or call.has_committed_success:
         return False
-    return (event.execution_id, event.outcome) not in life.orphans[-REMEMBERED_ORPHANS:]
+    return (event.execution_id, event.outcome) not in call.orphans[-MAX_REMEMBERED_ORPHANS:]
 
 
-def _unsettled_until_undone(life: _Life, event: Event, decision: Decision) -> str | None:
-    if decision.unsettled == _is_unsettled(life, event, decision):
+def _check_unsettled_flag(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    if decision.unsettled == _should_be_unsettled(call, event, decision):
         return None
     if decision.unsettled:
         return "the call is unsettled without a reason"
     return "an orphaned effect may not be undone, and the call is not unsettled"
 
 
-def _is_unsettled(life: _Life, event: Event, decision: Decision) -> bool:
-    if life.clean_up_wanted and _of_this_life(life, event) and _is_orphan(life, event, decision):
+def _should_be_unsettled(call: _TrackedCall, event: Event, decision: Decision) -> bool:
+    if call.compensates_orphans and _matches_incarnation(call, event) and _is_orphan(call, event, decision):
         return True
     undone = type(event) is Compensation and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
-    if undone and life.orphan_epoch is not None and life.live_epoch > life.orphan_epoch:
+    if undone and call.orphan_epoch is not None and call.live_epoch > call.orphan_epoch:
         return False
-    return life.unsettled
+    return call.unsettled
 
 
-def _budget_is_kept(life: _Life, event: Event, decision: Decision) -> str | None:
-    exhausted = life.live_epoch >= life.max_epochs
-    if decision.live_epoch > life.live_epoch and exhausted and not _is_operators(event):
-        return f"epoch {decision.live_epoch} was raised without an operator, and max_epochs is {life.max_epochs}"
+def _check_epoch_budget(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    exhausted = call.live_epoch >= call.max_epochs
+    if decision.live_epoch > call.live_epoch and exhausted and not _is_operator_timeout(event):
+        return f"epoch {decision.live_epoch} was raised without an operator, and max_epochs is {call.max_epochs}"
     if decision.verdict is Verdict.ESCALATE and not exhausted:
         return "a call was escalated although it has epochs left"
-    given_up = exhausted and decision.unsettled and not life.unsettled and life.commit is None
-    if given_up and decision.status is not Status.ESCALATED:
+    must_escalate = exhausted and decision.unsettled and not call.unsettled and call.commit is None
+    if must_escalate and decision.status is not Status.ESCALATED:
         return "no epoch is left for a clean-up, and the call is not escalated"
     return None
 
 
-def _is_operators(event: Event) -> bool:
+def _is_operator_timeout(event: Event) -> bool:
     return type(event) is Timeout and event.cause is Cause.OPERATOR
 
 
-def _keys_repeat(life: _Life, event: Event, decision: Decision) -> str | None:
+def _check_compensation_key(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     """The idempotency key of compensations must change if and only if there is a new effect to undo."""
     dispatch = decision.dispatch
-    if dispatch is None or dispatch.action is not Action.COMPENSATE or life.compensation_key is None:
+    if dispatch is None or dispatch.action is not Action.COMPENSATE or call.compensation_key is None:
         return None
-    new_effect = _is_unsettled(life, event, decision) and _is_orphan(life, event, decision)
-    new_effect |= life.orphan_epoch is not None and life.orphan_epoch >= life.key_first_epoch
-    if (dispatch.idempotency_key != life.compensation_key) == new_effect:
+    new_effect = _should_be_unsettled(call, event, decision) and _is_orphan(call, event, decision)
+    new_effect |= call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch
+    if (dispatch.idempotency_key != call.compensation_key) == new_effect:
         return None
-    return f"the compensation key went from {life.compensation_key} to {dispatch.idempotency_key}"
+    return f"the compensation key went from {call.compensation_key} to {dispatch.idempotency_key}"
 
 
-def _double_compensation_is_named(life: _Life, event: Event, decision: Decision) -> str | None:
-    double = _is_double(life, event)
-    if (decision.reason is Reason.DOUBLE_COMPENSATION) == double:
+def _check_double_compensation(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    is_double = _is_double_compensation(call, event)
+    if (decision.reason is Reason.DOUBLE_COMPENSATION) == is_double:
         return None
-    if double:
+    if is_double:
         return "a double compensation was not reported"
     return "a double compensation did not happen"
 
 
-def _is_double(life: _Life, event: Event) -> bool:
-    first = life.first_ok_execution
-    return _is_ok_under_key(life, event) and first is not None and event_execution(event) != first
+def _is_double_compensation(call: _TrackedCall, event: Event) -> bool:
+    first_execution = call.first_ok_execution
+    return (
+        _is_ok_for_current_key(call, event)
+        and first_execution is not None
+        and get_execution_id(event) != first_execution
+    )
 
 
-def _is_ok_under_key(life: _Life, event: Event) -> bool:
-    if type(event) is not Compensation or event.outcome is not Outcome.OK or life.compensation_key is None:
+def _is_ok_for_current_key(call: _TrackedCall, event: Event) -> bool:
+    if type(event) is not Compensation or event.outcome is not Outcome.OK or call.compensation_key is None:
         return False
-    if not event.execution_id or len(event.payload or b"") > life.max_body_bytes or not _of_this_life(life, event):
+    if (
+        not event.execution_id
+        or len(event.payload or b"") > call.max_body_bytes
+        or not _matches_incarnation(call, event)
+    ):
         return False
-    return event.epoch is not None and life.key_first_epoch <= event.epoch <= life.live_epoch
+    return event.epoch is not None and call.key_first_epoch <= event.epoch <= call.live_epoch
 
 
-def event_execution(event: Event) -> str | None:
+def get_execution_id(event: Event) -> str | None:
     if type(event) is Result or type(event) is Compensation:
         return event.execution_id
     return None
 
 
-RULES: tuple[Rule, ...] = (
-    _no_gap,
-    _epochs_never_fall,
-    _fence_before_dispatch,
-    _only_the_live_epoch_is_heard,
-    _one_commit,
-    _no_ghost_write,
-    _settles_only_a_clean_up,
-    _orphans_are_flagged,
-    _unsettled_until_undone,
-    _budget_is_kept,
-    _keys_repeat,
-    _double_compensation_is_named,
+RULES: tuple[PropertyCheck, ...] = (
+    _check_continuity,
+    _check_epoch_monotonic,
+    _check_fence_before_dispatch,
+    _check_only_live_epoch_accepted,
+    _check_single_commit,
+    _check_no_ghost_write,
+    _check_settle_ends_clean_up,
+    _check_orphan_flag,
+    _check_unsettled_flag,
+    _check_epoch_budget,
+    _check_compensation_key,
+    _check_double_compensation,
 )
 """Applied to every decision after a call's first, in reporting order."""
 
@@ -390,39 +420,39 @@ RULES: tuple[Rule, ...] = (
 # ---- state updates ---------------------------------------------------------------------------------------------------
 
 
-def _learn(life: _Life, event: Event, decision: Decision) -> None:
-    if _of_this_life(life, event) and _is_orphan(life, event, decision):
+def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> None:
+    if _matches_incarnation(call, event) and _is_orphan(call, event, decision):
         assert type(event) is Result
-        life.orphans.append((event.execution_id, event.outcome))
-        if life.clean_up_wanted or (life.commit is not None and decision.rules_version >= 2):
-            life.orphan_epoch = life.live_epoch
-    if life.first_ok_execution is None and _is_ok_under_key(life, event):
-        life.first_ok_execution = event_execution(event)
+        call.orphans.append((event.execution_id, event.outcome))
+        if call.compensates_orphans or (call.commit is not None and decision.rules_version >= 2):
+            call.orphan_epoch = call.live_epoch
+    if call.first_ok_execution is None and _is_ok_for_current_key(call, event):
+        call.first_ok_execution = get_execution_id(event)
     if decision.verdict is Verdict.SETTLE:
-        life.settled_epoch = decision.live_epoch
-    life.live_epoch = decision.live_epoch
-    life.call_seq = decision.call_seq
-    life.status = decision.status or life.status
-    life.unsettled = decision.unsettled
-    life.commit = _stated_commit(decision) or life.commit
-    _note_dispatch(life, decision.dispatch)
+        call.settled_epoch = decision.live_epoch
+    call.live_epoch = decision.live_epoch
+    call.call_seq = decision.call_seq
+    call.status = decision.status or call.status
+    call.unsettled = decision.unsettled
+    call.commit = _extract_commit(decision) or call.commit
+    _record_dispatch(call, decision.dispatch)
 
 
-def _stated_commit(decision: Decision) -> Commit | None:
+def _extract_commit(decision: Decision) -> Commit | None:
     epoch = decision.committed_epoch
-    by = decision.committed_by
+    committed_by = decision.committed_by
     outcome = decision.committed_outcome
     seq = decision.commit_seq
-    if epoch is None or by is None or outcome is None or seq is None:
+    if epoch is None or committed_by is None or outcome is None or seq is None:
         return None
-    return epoch, by, outcome, seq
+    return epoch, committed_by, outcome, seq
 
 
-def _note_dispatch(life: _Life, dispatch: Dispatch | None) -> None:
+def _record_dispatch(call: _TrackedCall, dispatch: Dispatch | None) -> None:
     if dispatch is None:
         return
-    life.dispatched.add((dispatch.action, dispatch.epoch))
-    if dispatch.action is Action.COMPENSATE and dispatch.idempotency_key != life.compensation_key:
-        life.compensation_key = dispatch.idempotency_key
-        life.key_first_epoch = dispatch.epoch
-        life.first_ok_execution = None
+    call.dispatched.add((dispatch.action, dispatch.epoch))
+    if dispatch.action is Action.COMPENSATE and dispatch.idempotency_key != call.compensation_key:
+        call.compensation_key = dispatch.idempotency_key
+        call.key_first_epoch = dispatch.epoch
+        call.first_ok_execution = None

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from epochfence.protocol import decisions as stored
 from epochfence.protocol.seal import Seal, SealHead
 
-CALLS = 4
+CALL_COUNT = 4
 PARTITIONS = "01"
 OFFSETS = "offsets"
 """The consumer group's offsets, modelled as one more partition in the transaction."""
@@ -52,7 +52,7 @@ class ModelCheckpoint(NamedTuple):
     continues: int
 
 
-START = ModelCheckpoint(0, 1, 1, 0)
+INITIAL_CHECKPOINT = ModelCheckpoint(0, 1, 1, 0)
 
 
 class ModelDecision(NamedTuple):
@@ -64,66 +64,72 @@ class ModelDecision(NamedTuple):
     checkpoint: ModelCheckpoint | None = None
 
 
-def fold(calls: dict[int, int], decision: ModelDecision) -> None:
-    call = decision.input % CALLS
+def apply_decision(calls: dict[int, int], decision: ModelDecision) -> None:
+    call = decision.input % CALL_COUNT
     calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
 
 
-Reader = Callable[[ModelDecision], list[ModelDecision]]
+SealReader = Callable[[ModelDecision], list[ModelDecision]]
 """Consumes a partition's next decision and returns the decisions that it seals."""
 
 
-def production_reader(head: ModelCheckpoint | None) -> Reader:
+def create_production_reader(head: ModelCheckpoint | None) -> SealReader:
     """Create a reader that starts after the checkpoint `head` (None if unknown)."""
-    seal: Seal[ModelDecision] = Seal(None if head is None else SealHead(head.seq, _as_stored(head).chain.decisions))
-    return lambda one: seal.add(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
+    seal: Seal[ModelDecision] = Seal(
+        None if head is None else SealHead(head.seq, _to_real_checkpoint(head).chain.decisions)
+    )
+    return lambda decision: seal.add(
+        decision, decision.seq, None if decision.checkpoint is None else _to_real_checkpoint(decision.checkpoint)
+    )
 
 
 @lru_cache(maxsize=256)
-def _as_stored(checkpoint: ModelCheckpoint) -> stored.Checkpoint:
+def _to_real_checkpoint(checkpoint: ModelCheckpoint) -> stored.Checkpoint:
     """The seal reads only the chain and `continues`."""
     chain = stored.Chain(decisions=b"%d" % checkpoint.chain, inputs=b"")
     return stored.Checkpoint(checkpoint.seq, (), "", 0, 0, 0, 0, chain, b"%d" % checkpoint.continues)
 
 
-class Rules(NamedTuple):
+class SealRules(NamedTuple):
     """The protocol's safeguards. Tests disable them one at a time to show that each is necessary."""
 
     seal: bool = True
     """Readers deliver only sealed decisions."""
-    reader: Callable[[ModelCheckpoint | None], Reader] = production_reader
-    take_over: bool = True
-    read_again: bool = True
-    offsets_name_a_checkpoint: bool = True
+    reader_factory: Callable[[ModelCheckpoint | None], SealReader] = create_production_reader
+    reinit_after_abort: bool = True
+    restore_after_abort: bool = True
+    offsets_carry_seq: bool = True
     """Detect loss by the checkpoint seq stored with the group's offsets, rather than by the offsets themselves."""
-    refuse_a_loss: bool = True
-    take_checkpoint_away: bool = True
+    detect_lost_decisions: bool = True
+    tombstone_checkpoint: bool = True
     """Delete the table's checkpoint before writing rows, so that a partial write leaves none."""
     compare_checkpoint: bool = True
     """Trust the table only if its checkpoint matches that of a sealed decision."""
     position_at_checkpoint: bool = True
     """Readers save their position only at checkpoints."""
-    look_on: bool = True
+    lookup_reads_to_checkpoint: bool = True
     """A lookup by seq continues to the next checkpoint and uses the last copy of that seq."""
     offsets_first_and_last: bool = True
     """Send the group's offsets both before the transaction's first record and after its last."""
 
 
-ALL = Rules()
+ALL_RULES = SealRules()
 
 
-def sealed(rules: Rules, log: Sequence[ModelDecision], head: ModelCheckpoint | None = None) -> list[ModelDecision]:
+def filter_sealed(
+    rules: SealRules, log: Sequence[ModelDecision], head: ModelCheckpoint | None = None
+) -> list[ModelDecision]:
     """Return the decisions that a reader delivers. `head` is the preceding checkpoint, if known."""
     if not rules.seal:
         return list(log)
-    take = rules.reader(head)
-    return [one for decision in log for one in take(decision)]
+    reader = rules.reader_factory(head)
+    return [sealed_decision for decision in log for sealed_decision in reader(decision)]
 
 
 # ---- the cluster -------------------------------------------------------------------------------------------------
 
 
-class Producer:
+class ProducerState:
     """The coordinator's state for one transactional id."""
 
     def __init__(self) -> None:
@@ -131,102 +137,102 @@ class Producer:
         self.state = "empty"
         """empty, ongoing, commit or abort. In the last two states, markers may still be missing."""
         self.partitions: list[str] = []
-        self.unmarked: list[str] = []
+        self.pending_markers: list[str] = []
 
 
 class ModelCluster:
     """The transaction coordinator and the logs. A log entry is `[producer, value, "open" | "commit" | "abort"]`."""
 
-    def __init__(self, *, verifies: bool = True) -> None:
-        self.verifies = verifies
+    def __init__(self, *, verifies_partitions: bool = True) -> None:
+        self.verifies_partitions = verifies_partitions
         """Whether the broker has `transaction.partition.verification.enable` set."""
-        names = [topic + number for topic in ("decisions", "table") for number in PARTITIONS]
+        names = [topic + partition_id for topic in ("decisions", "table") for partition_id in PARTITIONS]
         self.logs: dict[str, list[list[Any]]] = {name: [] for name in (*names, OFFSETS)}
-        self.producers: dict[str, Producer] = {}
+        self.producers: dict[str, ProducerState] = {}
         self.generation = 0
         """The consumer group generation, incremented by each rebalance."""
-        self.markers = 0
+        self.marker_count = 0
         """Visibility changes only when a transaction marker is written."""
 
-    def take_over(self, name: str) -> int:
+    def init_producer(self, name: str) -> int:
         """InitProducerId: abort any open transaction, fence the previous producer and return the new epoch."""
-        producer = self.producers.setdefault(name, Producer())
-        self._finish(producer)
+        producer = self.producers.setdefault(name, ProducerState())
+        self._flush_markers(producer)
         if producer.state == "ongoing":
-            self._decide(producer, "abort")
-            self._finish(producer)
+            self._prepare_end(producer, "abort")
+            self._flush_markers(producer)
         producer.epoch = producer.epoch + 1
         producer.state = "empty"
         return producer.epoch
 
-    def _of(self, name: str, epoch: int) -> Producer:
+    def _require_producer(self, name: str, epoch: int) -> ProducerState:
         if self.producers[name].epoch != epoch:
             raise ProducerFencedError
         return self.producers[name]
 
-    def add(self, name: str, epoch: int, partitions: list[str]) -> None:
+    def add_partitions(self, name: str, epoch: int, partitions: list[str]) -> None:
         """AddPartitionsToTxn. Clients retry it until the previous transaction's markers are written."""
-        producer = self._of(name, epoch)
-        self._finish(producer)
+        producer = self._require_producer(name, epoch)
+        self._flush_markers(producer)
         producer.state = "ongoing"
-        producer.partitions += [one for one in partitions if one not in producer.partitions]
+        producer.partitions += [partition for partition in partitions if partition not in producer.partitions]
 
-    def write(self, name: str, epoch: int, partition: str, value: Any) -> None:
+    def produce(self, name: str, epoch: int, partition: str, value: Any) -> None:
         """Produce. With verification, a transaction's first write to a partition is checked by the coordinator."""
-        producer = self._of(name, epoch)
+        producer = self._require_producer(name, epoch)
         log = self.logs[partition]
-        if self.verifies and not any(entry[0] is producer and entry[2] == "open" for entry in log):
-            self._finish(producer)
+        if self.verifies_partitions and not any(entry[0] is producer and entry[2] == "open" for entry in log):
+            self._flush_markers(producer)
             if producer.state != "ongoing" or partition not in producer.partitions:
                 raise AbortableError
         log.append([producer, value, "open"])
 
-    def end(self, name: str, epoch: int, how: str, *, at_once: bool = True) -> None:
+    def end_transaction(self, name: str, epoch: int, action: str, *, flush_markers: bool = True) -> None:
         """EndTxn, which is idempotent. Without `flush_markers`, the caller drives `write_next_marker`."""
-        producer = self._of(name, epoch)
+        producer = self._require_producer(name, epoch)
         if producer.state == "ongoing":
-            self._decide(producer, how)
-        elif producer.state != how:
+            self._prepare_end(producer, action)
+        elif producer.state != action:
             raise ProducerFencedError
-        if at_once:
-            self._finish(producer)
+        if flush_markers:
+            self._flush_markers(producer)
 
-    def _decide(self, producer: Producer, how: str) -> None:
-        producer.state, producer.unmarked, producer.partitions = how, producer.partitions, []
+    def _prepare_end(self, producer: ProducerState, action: str) -> None:
+        producer.state, producer.pending_markers, producer.partitions = action, producer.partitions, []
 
-    def mark(self, name: str) -> None:
+    def write_next_marker(self, name: str) -> None:
         producer = self.producers[name]
-        if producer.unmarked:
-            self.markers += 1
-            for entry in self.logs[producer.unmarked.pop(0)]:
+        if producer.pending_markers:
+            self.marker_count += 1
+            for entry in self.logs[producer.pending_markers.pop(0)]:
                 if entry[0] is producer and entry[2] == "open":
                     entry[2] = producer.state
 
-    def _finish(self, producer: Producer) -> None:
-        name = next(name for name, one in self.producers.items() if one is producer)
-        while producer.unmarked:
-            self.mark(name)
+    def _flush_markers(self, producer: ProducerState) -> None:
+        name = next(name for name, candidate in self.producers.items() if candidate is producer)
+        while producer.pending_markers:
+            self.write_next_marker(name)
 
-    def visible(self, partition: str) -> list[Any]:
-        found = []
+    def read_committed(self, partition: str) -> list[Any]:
+        values = []
         for _, value, state in self.logs[partition]:
             if state == "open":
                 break
             if state == "commit":
-                found.append(value)
-        return found
+                values.append(value)
+        return values
 
-    def wait_for(self, partition: str) -> list[Any]:
+    def read_after_timeouts(self, partition: str) -> list[Any]:
         """Time out the partition's open transactions, fencing their producers, and then read it."""
         for name, producer in self.producers.items():
             if any(entry[0] is producer and entry[2] == "open" for entry in self.logs[partition]):
-                self.take_over(name)
+                self.init_producer(name)
         if any(state == "open" for _, _, state in self.logs[partition]):
             raise RefusedError("a transaction that nobody ends is open for ever")
-        return self.visible(partition)
+        return self.read_committed(partition)
 
 
-def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
+def compact(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
     """Return the latest value of each key, without tombstones."""
     return {key: value for key, value in dict(table).items() if value is not None}
 
@@ -237,204 +243,222 @@ def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
 class CommittedState(NamedTuple):
     """A partition's state at its last commit. `dirty_calls` have changes not yet written to the table."""
 
-    last: ModelCheckpoint
+    checkpoint: ModelCheckpoint
     calls: dict[int, int]
-    lacks: frozenset[int]
+    dirty_calls: frozenset[int]
 
 
-class Slot:
+class ModelSlot:
     """One processor process, whose `name` is its transactional id. `states` is its in-memory state."""
 
     attempts = 0
 
-    def __init__(self, cluster: ModelCluster, rules: Rules, name: str = "a") -> None:
+    def __init__(self, cluster: ModelCluster, rules: SealRules, name: str = "a") -> None:
         self.cluster = cluster
         self.rules = rules
         self.name = name
         self.states: dict[str, CommittedState] = {}
         self.generation = cluster.generation
-        self.epoch = cluster.take_over(name)
+        self.epoch = cluster.init_producer(name)
         self.restore()
 
     def restore(self) -> None:
         """Restore each partition separately, because a transaction may be sealed in only one of them."""
-        offsets = self.cluster.wait_for(OFFSETS)
-        for number in PARTITIONS:
-            log = sealed(self.rules, self.cluster.wait_for("decisions" + number), START)
-            last = log[-1].checkpoint if log else START
+        offsets = self.cluster.read_after_timeouts(OFFSETS)
+        for partition_id in PARTITIONS:
+            log = filter_sealed(
+                self.rules, self.cluster.read_after_timeouts("decisions" + partition_id), INITIAL_CHECKPOINT
+            )
+            last = log[-1].checkpoint if log else INITIAL_CHECKPOINT
             if last is None:
                 raise RefusedError("the last decision has no checkpoint")
             if offsets:
-                self._refuse_a_loss(last, *offsets[-1][number])
-            table = self.cluster.wait_for("table" + number)
-            calls = self._calls(log, rows_of(table))
-            wanted: dict[Any, Any] = dict(calls)
-            wanted["checkpoint"] = last
+                self._check_for_loss(last, *offsets[-1][partition_id])
+            table = self.cluster.read_after_timeouts("table" + partition_id)
+            calls = self._rebuild_calls(log, compact(table))
+            expected: dict[Any, Any] = dict(calls)
+            expected["checkpoint"] = last
             # Repair the table, modelled as a separate atomic transaction.
-            if rows_of(table) != wanted:
-                rows = dict.fromkeys(rows_of(table)) | wanted
-                self.cluster.logs["table" + number] += [[None, row, "commit"] for row in rows.items()]
-            self.states[number] = CommittedState(last, calls, frozenset())
+            if compact(table) != expected:
+                rows = dict.fromkeys(compact(table)) | expected
+                self.cluster.logs["table" + partition_id] += [[None, row, "commit"] for row in rows.items()]
+            self.states[partition_id] = CommittedState(last, calls, frozenset())
 
-    def _refuse_a_loss(self, last: ModelCheckpoint, next_input: int, named_seq: int) -> None:
-        if not self.rules.refuse_a_loss:
+    def _check_for_loss(self, last: ModelCheckpoint, next_input: int, committed_seq: int) -> None:
+        if not self.rules.detect_lost_decisions:
             return
-        is_lost = named_seq > last.seq if self.rules.offsets_name_a_checkpoint else next_input > last.next_input
+        is_lost = committed_seq > last.seq if self.rules.offsets_carry_seq else next_input > last.next_input
         if is_lost:
             raise RefusedError("decisions were lost")
 
-    def _calls(self, log: list[ModelDecision], rows: dict[Any, Any]) -> dict[int, int]:
+    def _rebuild_calls(self, log: list[ModelDecision], rows: dict[Any, Any]) -> dict[int, int]:
         """Apply newer decisions on top of the table, or replay the entire log if the table is not trusted."""
-        stands: ModelCheckpoint | None = rows.pop("checkpoint", None)
-        believed = stands is not None
+        table_checkpoint: ModelCheckpoint | None = rows.pop("checkpoint", None)
+        is_trusted = table_checkpoint is not None
         if self.rules.compare_checkpoint:
-            believed = stands is not None and stands in (START, *(decision.checkpoint for decision in log))
-        calls = rows if believed else {}
+            is_trusted = table_checkpoint is not None and table_checkpoint in (
+                INITIAL_CHECKPOINT,
+                *(decision.checkpoint for decision in log),
+            )
+        calls = rows if is_trusted else {}
         for decision in log:
-            if stands is None or not believed or decision.seq > stands.seq:
-                fold(calls, decision)
+            if table_checkpoint is None or not is_trusted or decision.seq > table_checkpoint.seq:
+                apply_decision(calls, decision)
         return calls
 
-    def transaction(self, counts: Sequence[int], tables: str) -> dict[str, list[Any]]:
+    def prepare_writes(self, input_counts: Sequence[int], table_partitions: str) -> dict[str, list[Any]]:
         """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
-        Slot.attempts += 1
+        ModelSlot.attempts += 1
         writes: dict[str, list[Any]] = {}
-        self.next: dict[str, CommittedState] = {}
-        for number, count in zip(PARTITIONS, counts, strict=True):
-            last, calls, lacks = self.states[number]
+        self.pending_states: dict[str, CommittedState] = {}
+        for partition_id, count in zip(PARTITIONS, input_counts, strict=True):
+            last, calls, dirty_calls = self.states[partition_id]
             calls = dict(calls)
             chain = last.chain
-            changed = set(lacks)
+            changed = set(dirty_calls)
             decisions = []
             for step in range(count):
-                decision = ModelDecision(last.seq + step + 1, last.next_input + step, Slot.attempts)
-                fold(calls, decision)
+                decision = ModelDecision(last.seq + step + 1, last.next_input + step, ModelSlot.attempts)
+                apply_decision(calls, decision)
                 chain = hash((chain, decision))
-                changed.add(decision.input % CALLS)
+                changed.add(decision.input % CALL_COUNT)
                 decisions.append(decision)
             if decisions:
-                reached = ModelCheckpoint(last.seq + count, last.next_input + count, chain, last.chain)
-                decisions[-1] = decisions[-1]._replace(checkpoint=reached)
-                writes["decisions" + number] = decisions
-                last = reached
-            if number in tables and changed:
-                first = [("checkpoint", None)] if self.rules.take_checkpoint_away else []
+                checkpoint = ModelCheckpoint(last.seq + count, last.next_input + count, chain, last.chain)
+                decisions[-1] = decisions[-1]._replace(checkpoint=checkpoint)
+                writes["decisions" + partition_id] = decisions
+                last = checkpoint
+            if partition_id in table_partitions and changed:
+                tombstone = [("checkpoint", None)] if self.rules.tombstone_checkpoint else []
                 rows = [(call, calls[call]) for call in sorted(changed)]
-                writes["table" + number] = [*first, *rows, ("checkpoint", last)]
+                writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", last)]
                 changed = set()
-            self.next[number] = CommittedState(last, calls, frozenset(changed))
+            self.pending_states[partition_id] = CommittedState(last, calls, frozenset(changed))
         return writes
 
-    def steps(self, writes: dict[str, list[Any]], order: str, offsets: str) -> list[tuple[str, Any]]:
+    def plan_requests(
+        self, writes: dict[str, list[Any]], write_order: str, offsets_position: str
+    ) -> list[tuple[str, Any]]:
         """Return the transaction's requests as `(request_type, payload)` pairs.
 
         `write_order` is "up" or "down" (partition by partition) or "together" (interleaved). `offsets_position` is
         "first", "last" or "both".
         """
-        place = {number: (self.next[number].last.next_input, self.states[number].last.seq) for number in PARTITIONS}
-        commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, place))]
+        positions = {
+            partition_id: (
+                self.pending_states[partition_id].checkpoint.next_input,
+                self.states[partition_id].checkpoint.seq,
+            )
+            for partition_id in PARTITIONS
+        }
+        commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, positions))]
         records: list[tuple[str, Any]] = []
-        if order == "together":
+        if write_order == "together":
             rows = zip_longest(*([(partition, value) for value in values] for partition, values in writes.items()))
-            records = [("add", list(writes)), *(("write", row) for some in rows for row in some if row is not None)]
+            records = [
+                ("add", list(writes)),
+                *(("write", row) for round_robin in rows for row in round_robin if row is not None),
+            ]
         else:
-            for partition in sorted(writes, key=lambda name: name[::-1], reverse=order == "down"):
+            for partition in sorted(writes, key=lambda name: name[::-1], reverse=write_order == "down"):
                 records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
-        first = commit_offsets if offsets in ("first", "both") else []
-        last = commit_offsets if offsets in ("last", "both") else []
+        first = commit_offsets if offsets_position in ("first", "both") else []
+        last = commit_offsets if offsets_position in ("last", "both") else []
         return [*first, *records, *last, ("end", "commit")]
 
-    def do(self, step: str, what: Any) -> None:
-        if step == "add":
-            self.cluster.add(self.name, self.epoch, what)
-        elif step == "end":
-            self.cluster.end(self.name, self.epoch, what)
-            self.states = self.next
-        elif what[0] == OFFSETS and self.generation != self.cluster.generation:
+    def send_request(self, request_type: str, payload: Any) -> None:
+        if request_type == "add":
+            self.cluster.add_partitions(self.name, self.epoch, payload)
+        elif request_type == "end":
+            self.cluster.end_transaction(self.name, self.epoch, payload)
+            self.states = self.pending_states
+        elif payload[0] == OFFSETS and self.generation != self.cluster.generation:
             raise AbortableError  # the group has given the partitions to another slot
         else:
-            self.cluster.write(self.name, self.epoch, *what)
+            self.cluster.produce(self.name, self.epoch, *payload)
 
     def abort(self) -> None:
         """Abort the transaction. A delayed commit may have left the log ahead of the in-memory state."""
-        self.cluster.end(self.name, self.epoch, "abort")
-        if self.rules.take_over:
-            self.epoch = self.cluster.take_over(self.name)
-        if self.rules.read_again:
+        self.cluster.end_transaction(self.name, self.epoch, "abort")
+        if self.rules.reinit_after_abort:
+            self.epoch = self.cluster.init_producer(self.name)
+        if self.rules.restore_after_abort:
             self.restore()
 
 
 # ---- safety properties -----------------------------------------------------------------------------------------------
 
 
-class Readers:
+class ReaderChecks:
     """Checks the log from a consumer's point of view, and raises WrongError on a violation."""
 
-    def __init__(self, cluster: ModelCluster, rules: Rules) -> None:
+    def __init__(self, cluster: ModelCluster, rules: SealRules) -> None:
         self.cluster = cluster
         self.rules = rules
-        self.markers = -1
-        self.acted_on: dict[str, list[ModelDecision]] = {number: [] for number in PARTITIONS}
-        self.positions: dict[str, set[tuple[int, int]]] = {number: set() for number in PARTITIONS}
+        self.seen_marker_count = -1
+        self.delivered: dict[str, list[ModelDecision]] = {partition_id: [] for partition_id in PARTITIONS}
+        self.resume_positions: dict[str, set[tuple[int, int]]] = {partition_id: set() for partition_id in PARTITIONS}
         """(records read, decisions delivered) at each point where a reader could have stopped."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Run all checks if new records may have become visible."""
-        if self.markers == self.cluster.markers:
+        if self.seen_marker_count == self.cluster.marker_count:
             return
-        self.markers = self.cluster.markers
-        for number, before in self.acted_on.items():
-            log = self.cluster.visible("decisions" + number)
-            counts = sealed(self.rules, log, START)
-            self.acted_on[number] = counts
-            if counts[: len(before)] != before:
+        self.seen_marker_count = self.cluster.marker_count
+        for partition_id, previous in self.delivered.items():
+            log = self.cluster.read_committed("decisions" + partition_id)
+            sealed_log = filter_sealed(self.rules, log, INITIAL_CHECKPOINT)
+            self.delivered[partition_id] = sealed_log
+            if sealed_log[: len(previous)] != previous:
                 raise WrongError("a decision that was acted on counts no more")
-            if [decision.input for decision in counts] != list(range(1, len(counts) + 1)):
+            if [decision.input for decision in sealed_log] != list(range(1, len(sealed_log) + 1)):
                 raise WrongError("an input is decided twice or never")
-            self._read_on(log, counts, self.positions[number])
-            self._look_up(log, counts)
+            self._check_resume(log, sealed_log, self.resume_positions[partition_id])
+            self._check_lookups(log, sealed_log)
 
-    def _read_on(self, log: list[ModelDecision], counts: list[ModelDecision], positions: set[tuple[int, int]]) -> None:
-        for read, acted_on in positions:
-            if sealed(self.rules, log[read:]) != counts[acted_on:]:
+    def _check_resume(
+        self, log: list[ModelDecision], sealed_log: list[ModelDecision], positions: set[tuple[int, int]]
+    ) -> None:
+        for read_count, delivered_count in positions:
+            if filter_sealed(self.rules, log[read_count:]) != sealed_log[delivered_count:]:
                 raise WrongError("a reader that goes on from its position misses or repeats something")
-        take = self.rules.reader(START)
-        acted_on = 0
-        for read, decision in enumerate(log, 1):
-            run = take(decision)
-            acted_on += len(run)
+        reader = self.rules.reader_factory(INITIAL_CHECKPOINT)
+        delivered_count = 0
+        for read_count, decision in enumerate(log, 1):
+            run = reader(decision)
+            delivered_count += len(run)
             if run or not self.rules.position_at_checkpoint:
-                positions.add((read, acted_on))
+                positions.add((read_count, delivered_count))
 
-    def _look_up(self, log: list[ModelDecision], counts: list[ModelDecision]) -> None:
+    def _check_lookups(self, log: list[ModelDecision], sealed_log: list[ModelDecision]) -> None:
         """Check a lookup from every position, since a binary search may land on any copy of a seq."""
-        for begin, found in enumerate(log):
-            wanted = None
-            if found.seq <= len(counts):
-                wanted = counts[found.seq - 1]
-            if self._from(log[begin:], found.seq) != wanted:
+        for start, candidate in enumerate(log):
+            expected = None
+            if candidate.seq <= len(sealed_log):
+                expected = sealed_log[candidate.seq - 1]
+            if self._find_decision(log[start:], candidate.seq) != expected:
                 raise WrongError("a look-up finds a decision that does not count")
 
-    def _from(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
+    def _find_decision(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
         newest = log[0]
-        for decision in log if self.rules.look_on else ():
+        for decision in log if self.rules.lookup_reads_to_checkpoint else ():
             if decision.seq == seq:
                 newest = decision
             if decision.checkpoint is not None and decision.seq >= seq:
                 return newest
-        if self.rules.look_on:
+        if self.rules.lookup_reads_to_checkpoint:
             return None
         return newest
 
-    def compare(self, slot: Slot) -> None:
+    def check_slot_state(self, slot: ModelSlot) -> None:
         """Check that the slot's in-memory state matches the sealed log, unless a transaction is open."""
-        self.look()
+        self.poll()
         if any(state == "open" for log in self.cluster.logs.values() for _, _, state in log):
             return
-        for number, counts in self.acted_on.items():
+        for partition_id, sealed_log in self.delivered.items():
             calls: dict[int, int] = {}
-            for decision in counts:
-                fold(calls, decision)
-            last = counts[-1].checkpoint if counts else START
-            if (last, calls) != slot.states[number][:2]:
+            for decision in sealed_log:
+                apply_decision(calls, decision)
+            last = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
+            if (last, calls) != slot.states[partition_id][:2]:
                 raise WrongError("a slot goes on from something else than the sealed log")

@@ -17,200 +17,216 @@ from random import Random
 from typing import Any, NamedTuple
 
 from epochfence.simulation.seal_model import (
-    ALL,
+    ALL_RULES,
     AbortableError,
     ModelCluster,
+    ModelSlot,
     ProducerFencedError,
-    Readers,
+    ReaderChecks,
     RefusedError,
-    Rules,
-    Slot,
+    SealRules,
     WrongError,
 )
 
-_RACES = 20_000
+_MAX_RACES = 20_000
 
 
-class ArrivalOrder(NamedTuple):
+class FaultSchedule(NamedTuple):
     """When the delayed EndTxn arrives and which fault follows. A step is the 0-based index of a request."""
 
-    late: str
+    late_action: str
     """Either "commit" or "abort"."""
-    at: int
+    arrival_step: int
     """The delayed request arrives just before this step."""
-    marker_every: int
+    marker_interval: int
     """Steps between the transaction markers that it triggers, or 0 to write them all immediately."""
-    order: str
-    offsets: str
-    tables: str
+    write_order: str
+    offsets_position: str
+    table_partitions: str
     """The partitions whose state table is written, one digit each."""
     fault: str | None = None
     """One of "abort", "crash" or None."""
-    fault_at: int = 0
+    fault_step: int = 0
 
 
-def every_order() -> Iterator[ArrivalOrder]:
+def iter_schedules() -> Iterator[FaultSchedule]:
     """Yield every schedule for a transaction of five decisions."""
-    for late in ("commit", "abort"):
+    for action in ("commit", "abort"):
         for order in ("up", "down", "together"):
             for offsets in ("first", "last"):
                 for tables in ("", "0", "01"):
                     # The number of requests in the transaction. "together" registers all partitions in one request.
-                    steps = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
-                    for at in range(steps):
-                        for marker_every in (0, 1, 3):
-                            yield ArrivalOrder(late, at, marker_every, order, offsets, tables)
-                            for fault_at in range(at, steps):
-                                yield ArrivalOrder(late, at, marker_every, order, offsets, tables, "abort", fault_at)
-                                yield ArrivalOrder(late, at, marker_every, order, offsets, tables, "crash", fault_at)
+                    step_count = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
+                    for arrival in range(step_count):
+                        for interval in (0, 1, 3):
+                            yield FaultSchedule(action, arrival, interval, order, offsets, tables)
+                            for fault_at in range(arrival, step_count):
+                                yield FaultSchedule(
+                                    action, arrival, interval, order, offsets, tables, "abort", fault_at
+                                )
+                                yield FaultSchedule(
+                                    action, arrival, interval, order, offsets, tables, "crash", fault_at
+                                )
 
 
-class SlotHistory:
+class LateEndTxnScenario:
     """Runs one slot through several transactions, one of which is hit by the delayed EndTxn."""
 
-    def __init__(self, order: ArrivalOrder, rules: Rules = ALL, *, verifies: bool = True) -> None:
-        self.order = order
+    def __init__(
+        self, schedule: FaultSchedule, rules: SealRules = ALL_RULES, *, verifies_partitions: bool = True
+    ) -> None:
+        self.schedule = schedule
         self.rules = rules
-        self.cluster = ModelCluster(verifies=verifies)
-        self.readers = Readers(self.cluster, rules)
-        self.start()
+        self.cluster = ModelCluster(verifies_partitions=verifies_partitions)
+        self.readers = ReaderChecks(self.cluster, rules)
+        self.start_slot()
 
-    def start(self) -> None:
-        self.slot = Slot(self.cluster, self.rules)
-        self.readers.compare(self.slot)
+    def start_slot(self) -> None:
+        self.slot = ModelSlot(self.cluster, self.rules)
+        self.readers.check_slot_state(self.slot)
 
     def run(self) -> None:
         """Run the transaction with the late request, then more transactions and two restarts."""
-        self.decide((1, 1), "01")
-        held = self.slot.epoch, "commit"
-        if self.order.late == "abort":
-            held = self.slot.epoch, "abort"
-            self.decide((1, 1), "", fault=("abort", 5))
-        self.decide((3, 2), self.order.tables, held, (self.order.fault, self.order.fault_at))
-        self.decide((1, 1), "01")
-        self.start()
-        self.decide((3, 1), "")
-        self.decide((0, 0), "01")
-        self.start()
+        self.run_transaction((1, 1), "01")
+        late_request = self.slot.epoch, "commit"
+        if self.schedule.late_action == "abort":
+            late_request = self.slot.epoch, "abort"
+            self.run_transaction((1, 1), "", fault=("abort", 5))
+        self.run_transaction(
+            (3, 2), self.schedule.table_partitions, late_request, (self.schedule.fault, self.schedule.fault_step)
+        )
+        self.run_transaction((1, 1), "01")
+        self.start_slot()
+        self.run_transaction((3, 1), "")
+        self.run_transaction((0, 0), "01")
+        self.start_slot()
 
-    def decide(
+    def run_transaction(
         self,
-        counts: tuple[int, int],
-        tables: str,
-        held: tuple[int, str] | None = None,
+        input_counts: tuple[int, int],
+        table_partitions: str,
+        late_request: tuple[int, str] | None = None,
         fault: tuple[str | None, int] = (None, 0),
     ) -> None:
         """Run one transaction, injecting `late_request` (producer epoch, action) and `fault` (kind, step)."""
         slot = self.slot
-        steps = slot.steps(slot.transaction(counts, tables), self.order.order, self.order.offsets)
+        steps = slot.plan_requests(
+            slot.prepare_writes(input_counts, table_partitions),
+            self.schedule.write_order,
+            self.schedule.offsets_position,
+        )
         try:
-            for number, step in enumerate(steps):
-                if held is not None:
-                    self._late(number, *held)
-                if fault == ("crash", number):
-                    return self.start()
-                if fault == ("abort", number):
+            for step_index, step in enumerate(steps):
+                if late_request is not None:
+                    self._advance_late_request(step_index, *late_request)
+                if fault == ("crash", step_index):
+                    return self.start_slot()
+                if fault == ("abort", step_index):
                     raise AbortableError
-                slot.do(*step)
-                self.readers.look()
+                slot.send_request(*step)
+                self.readers.poll()
         except AbortableError:
             try:
                 slot.abort()
             except ProducerFencedError:
-                return self.start()
+                return self.start_slot()
         except ProducerFencedError:
-            return self.start()
-        return self.readers.compare(slot)
+            return self.start_slot()
+        return self.readers.check_slot_state(slot)
 
-    def _late(self, step: int, epoch: int, how: str) -> None:
-        after = step - self.order.at
-        every = self.order.marker_every
-        if after == 0:
+    def _advance_late_request(self, step: int, epoch: int, action: str) -> None:
+        elapsed = step - self.schedule.arrival_step
+        interval = self.schedule.marker_interval
+        if elapsed == 0:
             try:
-                self.cluster.end(self.slot.name, epoch, how, at_once=every == 0)
+                self.cluster.end_transaction(self.slot.name, epoch, action, flush_markers=interval == 0)
             except ProducerFencedError:
                 return
-        elif after > 0 and every and after % every == 0:
-            self.cluster.mark(self.slot.name)
-        self.readers.look()
+        elif elapsed > 0 and interval and elapsed % interval == 0:
+            self.cluster.write_next_marker(self.slot.name)
+        self.readers.poll()
 
 
-class Race:
+class RebalanceScenario:
     """Slot a stalls mid-transaction, loses its partitions to slot b, and resumes, while a delayed commit arrives."""
 
-    def __init__(self, seed: int, rules: Rules = ALL) -> None:
-        self.chance = Random(seed)
+    def __init__(self, seed: int, rules: SealRules = ALL_RULES) -> None:
+        self.rng = Random(seed)
         self.rules = rules
         self.cluster = ModelCluster()
-        self.readers = Readers(self.cluster, rules)
-        self.told: list[str] = []
+        self.readers = ReaderChecks(self.cluster, rules)
+        self.trace: list[str] = []
 
     def run(self) -> None:
         """Interleave the two slots at random, then restart b and check its recovered state."""
-        a = Slot(self.cluster, self.rules)
-        for step in self._steps(a, (1, 1), "01"):
-            a.do(*step)
-        epoch = a.epoch
-        left = self._steps(a)
-        moves, late = (self.chance.randrange(len(left) + 1) for _ in range(2))
-        b: Slot | None = None
-        steps: list[tuple[str, Any]] = []
-        for turn in range(40):
-            if turn == late:
-                self._tell("late", "commit")
+        old_owner = ModelSlot(self.cluster, self.rules)
+        for step in self._plan_transaction(old_owner, (1, 1), "01"):
+            old_owner.send_request(*step)
+        epoch = old_owner.epoch
+        old_steps = self._plan_transaction(old_owner)
+        rebalance_tick, late_commit_tick = (self.rng.randrange(len(old_steps) + 1) for _ in range(2))
+        new_owner: ModelSlot | None = None
+        new_steps: list[tuple[str, Any]] = []
+        for tick in range(40):
+            if tick == late_commit_tick:
+                self._record("late", "commit")
                 with suppress(ProducerFencedError):
-                    self.cluster.end("a", epoch, "commit")
-            if turn == moves:
-                self._tell("moves", "to b")
+                    self.cluster.end_transaction("a", epoch, "commit")
+            if tick == rebalance_tick:
+                self._record("moves", "to b")
                 self.cluster.generation += 1
-                b = Slot(self.cluster, self.rules, "b")
-                steps = []
-            if left and (b is None or self.chance.random() < 0.4):
-                left = self._go_on(a, left)
-            elif b is not None:
-                steps = self._go_on(b, steps or self._steps(b))
-                if not steps:
-                    self.readers.compare(b)
-            self.readers.look()
-        self.readers.compare(Slot(self.cluster, self.rules, "b"))
+                new_owner = ModelSlot(self.cluster, self.rules, "b")
+                new_steps = []
+            if old_steps and (new_owner is None or self.rng.random() < 0.4):
+                old_steps = self._run_next_step(old_owner, old_steps)
+            elif new_owner is not None:
+                new_steps = self._run_next_step(new_owner, new_steps or self._plan_transaction(new_owner))
+                if not new_steps:
+                    self.readers.check_slot_state(new_owner)
+            self.readers.poll()
+        self.readers.check_slot_state(ModelSlot(self.cluster, self.rules, "b"))
 
-    def _steps(self, slot: Slot, counts: tuple[int, int] | None = None, tables: str | None = None) -> list[Any]:
-        chance = self.chance
-        counts = counts or (chance.randrange(1, 4), chance.randrange(3))
-        writes = slot.transaction(counts, chance.choice(("", "", "0", "01")) if tables is None else tables)
-        offsets = "both" if self.rules.offsets_first_and_last else chance.choice(("first", "last"))
-        return slot.steps(writes, chance.choice(("up", "down", "together")), offsets)
+    def _plan_transaction(
+        self, slot: ModelSlot, input_counts: tuple[int, int] | None = None, table_partitions: str | None = None
+    ) -> list[Any]:
+        rng = self.rng
+        input_counts = input_counts or (rng.randrange(1, 4), rng.randrange(3))
+        writes = slot.prepare_writes(
+            input_counts, rng.choice(("", "", "0", "01")) if table_partitions is None else table_partitions
+        )
+        offsets_position = "both" if self.rules.offsets_first_and_last else rng.choice(("first", "last"))
+        return slot.plan_requests(writes, rng.choice(("up", "down", "together")), offsets_position)
 
-    def _go_on(self, slot: Slot, steps: list[Any]) -> list[Any]:
+    def _run_next_step(self, slot: ModelSlot, steps: list[Any]) -> list[Any]:
         """Run the first step and return the remaining ones, or an empty list if the transaction aborts."""
-        self._tell(slot.name, *steps[0])
+        self._record(slot.name, *steps[0])
         try:
-            slot.do(*steps[0])
+            slot.send_request(*steps[0])
             return steps[1:]
         except AbortableError:
             with suppress(ProducerFencedError):
-                self.cluster.end(slot.name, slot.epoch, "abort")
+                self.cluster.end_transaction(slot.name, slot.epoch, "abort")
         except ProducerFencedError:
             pass
-        self._tell(slot.name, "aborts")
+        self._record(slot.name, "aborts")
         if slot.name == "b":
-            slot.epoch = self.cluster.take_over("b")
+            slot.epoch = self.cluster.init_producer("b")
             slot.restore()
         return []
 
-    def _tell(self, *what: Any) -> None:
-        self.told.append(" ".join(map(str, what)))
+    def _record(self, *parts: Any) -> None:
+        self.trace.append(" ".join(map(str, parts)))
 
 
-def failures(stories: Iterable[SlotHistory | Race]) -> Iterator[str]:
-    for story in stories:
+def iter_failures(scenarios: Iterable[LateEndTxnScenario | RebalanceScenario]) -> Iterator[str]:
+    for scenario in scenarios:
         try:
-            story.run()
+            scenario.run()
         except (WrongError, RefusedError) as error:
             yield str(error)
 
 
-class ExploredSeal(NamedTuple):
+class SealExplorationResult(NamedTuple):
     """Counts of the schedules (`orders`) and rebalances (`races`) run. `broken` counts failures by message."""
 
     orders: int
@@ -219,10 +235,12 @@ class ExploredSeal(NamedTuple):
     broken: dict[str, int]
 
 
-def explore_seal(most: int) -> ExploredSeal:
+def explore_seal(limit: int) -> SealExplorationResult:
     """Run at most `limit` evenly sampled schedules and at most `limit` random rebalances."""
-    every = list(every_order())
-    orders = every[:: math.ceil(len(every) / most)]
-    races = range(min(most, _RACES))
-    broken = Counter(failures(map(SlotHistory, orders))) + Counter(failures(map(Race, races)))
-    return ExploredSeal(len(orders), len(races), len(orders) == len(every), broken)
+    all_schedules = list(iter_schedules())
+    schedules = all_schedules[:: math.ceil(len(all_schedules) / limit)]
+    seeds = range(min(limit, _MAX_RACES))
+    violations = Counter(iter_failures(map(LateEndTxnScenario, schedules))) + Counter(
+        iter_failures(map(RebalanceScenario, seeds))
+    )
+    return SealExplorationResult(len(schedules), len(seeds), len(schedules) == len(all_schedules), violations)

@@ -14,14 +14,14 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import parse_ledger_response
 from epochfence.protocol.vocabulary import Reason, Verdict
-from epochfence.simulation.controls import Control, line_fold
-from epochfence.simulation.last_writer import NaiveWrite, is_broken, last_writer
-from epochfence.simulation.properties import Failure, check
+from epochfence.simulation.controls import Control, create_line_fold
+from epochfence.simulation.last_writer import NaiveWrite, has_ghost_write, run_last_writer
+from epochfence.simulation.properties import Failure, check_properties
 from epochfence.simulation.traces import NamedTrace
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import LineError, read_event, to_json
 
-MAX_FAILURES_TOLD = 5
+MAX_REPORTED_FAILURES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +38,13 @@ class TraceResult:
     @property
     def naive_broken(self) -> bool:
         """Whether the baseline made a ghost write: it accepted a success after releasing the call."""
-        return is_broken(self.naive)
+        return has_ghost_write(self.naive)
 
 
 def simulate(trace: NamedTrace, control: Control | None = None, parameters: Parameters | None = None) -> TraceResult:
     """Run one trace, optionally with the injected bug `control`. Unparsable lines are decided as UNDECODABLE."""
     parameters = parameters or Parameters()
-    fold = line_fold(control, parameters)
+    fold = create_line_fold(control, parameters)
     decisions = []
     for number, line in enumerate(trace.lines, 1):
         if not line:
@@ -54,82 +54,82 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
         if parse_ledger_response(decisions[-1]) is not None:
             raise UsageError(f"line {number} is a request to a ledger, and a trace has only calls: use `fold` for it")
     events: list[Event | None] = []
-    not_events = []
+    parse_errors = []
     offsets = [number for number, line in enumerate(trace.lines) if line]
     for number in offsets:
         try:
             events.append(read_event(trace.lines[number], number).event)
         except LineError as error:
             events.append(None)
-            not_events.append((number, str(error)))
-    broken = check(events, decisions, parameters.max_body_bytes, offsets)
-    failures = (*_never_opened(events, decisions, parameters), *broken)
-    return TraceResult(trace, tuple(decisions), tuple(last_writer(events)), failures, tuple(not_events))
+            parse_errors.append((number, str(error)))
+    violations = check_properties(events, decisions, parameters.max_body_bytes, offsets)
+    failures = (*_find_unopened_calls(events, decisions, parameters), *violations)
+    return TraceResult(trace, tuple(decisions), tuple(run_last_writer(events)), failures, tuple(parse_errors))
 
 
-def _never_opened(
+def _find_unopened_calls(
     events: Sequence[Event | None], decisions: Sequence[Decision], parameters: Parameters
 ) -> Iterator[Failure]:
     """Report invalid or missing ToolCalls, which would otherwise let a trace pass vacuously."""
     opened = {decision.call_id for decision in decisions if decision.verdict is Verdict.OPEN}
     for event, decision in zip(events, decisions, strict=True):
         if type(event) is ToolCall and event.call_id not in opened:
-            found = find_fault(event, decision.input.timestamp_ms, parameters)
-            if found is not None:
-                yield Failure(decision.input.offset, f"the call never opened: {found.message}")
+            rejection = find_fault(event, decision.input.timestamp_ms, parameters)
+            if rejection is not None:
+                yield Failure(decision.input.offset, f"the call never opened: {rejection.message}")
     if not any(decision.call_seq for decision in decisions) and not any(type(event) is ToolCall for event in events):
         yield Failure(0, "no call ever opened: the trace has no tool_call")
 
 
-def report(run: TraceResult) -> list[str]:
+def format_report(result: TraceResult) -> list[str]:
     lines = (
-        f"TRACE {run.trace.name}",
-        "fenced=" + " | ".join(map(snapshot, run.decisions)),
-        f"naive_broken={run.naive_broken} naive=" + " | ".join(map(_naive_snapshot, run.naive)),
-        "PROPERTY OK" if not run.failures else "PROPERTY FAIL: " + _in_words(run.failures),
+        f"TRACE {result.trace.name}",
+        "fenced=" + " | ".join(map(summarize_decision, result.decisions)),
+        f"naive_broken={result.naive_broken} naive=" + " | ".join(map(_summarize_naive_write, result.naive)),
+        "PROPERTY OK" if not result.failures else "PROPERTY FAIL: " + _format_failures(result.failures),
     )
     return [printable(line) for line in lines]
 
 
-def _in_words(failures: tuple[Failure, ...]) -> str:
-    words = [str(failure) for failure in failures[:MAX_FAILURES_TOLD]]
-    if len(failures) > MAX_FAILURES_TOLD:
-        words.append(f"and {len(failures) - MAX_FAILURES_TOLD} more")
-    return "; ".join(words)
+def _format_failures(failures: tuple[Failure, ...]) -> str:
+    parts = [str(failure) for failure in failures[:MAX_REPORTED_FAILURES]]
+    if len(failures) > MAX_REPORTED_FAILURES:
+        parts.append(f"and {len(failures) - MAX_REPORTED_FAILURES} more")
+    return "; ".join(parts)
 
 
-def snapshot(decision: Decision) -> str:
+def summarize_decision(decision: Decision) -> str:
     """Return a one-line summary such as `REJECT STALE_EPOCH 7@0 live=2 COMPENSATING`."""
-    words: list[str] = [decision.verdict]
+    parts: list[str] = [decision.verdict]
     if decision.reason is not Reason.NONE:
-        words.append(decision.reason)
+        parts.append(decision.reason)
     if decision.status is not None:
         incarnation = ""
         if decision.incarnation is not None:
             incarnation = f"@{decision.incarnation}"
-        words += [f"{decision.call_id}{incarnation}", f"live={decision.live_epoch}", decision.status]
+        parts += [f"{decision.call_id}{incarnation}", f"live={decision.live_epoch}", decision.status]
     if decision.committed_epoch is not None:
-        words.append(f"committed={decision.committed_epoch}")
-    words += ["unsettled"] * decision.unsettled + ["orphaned_effect"] * decision.orphaned_effect
+        parts.append(f"committed={decision.committed_epoch}")
+    parts += ["unsettled"] * decision.unsettled + ["orphaned_effect"] * decision.orphaned_effect
     if decision.dispatch is not None:
-        words.append(f"-> {decision.dispatch.action}")
-    return " ".join(words)
+        parts.append(f"-> {decision.dispatch.action}")
+    return " ".join(parts)
 
 
-def _naive_snapshot(write: NaiveWrite) -> str:
+def _summarize_naive_write(write: NaiveWrite) -> str:
     if write.call_id is None:
         return "-"
     return f"{write.call_id} {write.state or '-'}" + " ghost_write" * write.ghost
 
 
-def as_json(run: TraceResult) -> dict[str, Any]:
+def as_json(result: TraceResult) -> dict[str, Any]:
     return {
-        "trace": run.trace.name,
-        "sentence": run.trace.sentence,
-        "fenced": [{**to_json(decision), "decided_at_ms": None} for decision in run.decisions],
-        "naive_broken": run.naive_broken,
-        "naive": [to_json(write) for write in run.naive],
-        "property": "FAIL" if run.failures else "OK",
-        "failures": [to_json(failure) for failure in run.failures],
-        "not_events": [{"line": number, "why": why} for number, why in run.not_events],
+        "trace": result.trace.name,
+        "sentence": result.trace.sentence,
+        "fenced": [{**to_json(decision), "decided_at_ms": None} for decision in result.decisions],
+        "naive_broken": result.naive_broken,
+        "naive": [to_json(write) for write in result.naive],
+        "property": "FAIL" if result.failures else "OK",
+        "failures": [to_json(failure) for failure in result.failures],
+        "not_events": [{"line": number, "why": reason} for number, reason in result.not_events],
     }

@@ -23,30 +23,30 @@ class NamedTrace(NamedTuple):
     lines: tuple[bytes, ...]
 
 
-def _trace(name: str, sentence: str, *events: _Line | str) -> NamedTrace:
+def _trace(name: str, description: str, *events: _Line | str) -> NamedTrace:
     lines = (event if isinstance(event, str) else json.dumps(event, ensure_ascii=False) for event in events)
-    return NamedTrace(name, sentence, tuple(line.encode() for line in lines))
+    return NamedTrace(name, description, tuple(line.encode() for line in lines))
 
 
-def _call(**more: Any) -> _Line:
+def _call(**overrides: Any) -> _Line:
     call = {"type": "tool_call", "call_id": "7", "tool": "reserve", "arguments": "seat 12", "timeout_ms": 1000}
-    return {**call, **more}
+    return {**call, **overrides}
 
 
-def _timeout(epoch: int, **more: Any) -> _Line:
-    return {"type": "timeout", "call_id": "7", "epoch": epoch, "cause": "DEADLINE", **more}
+def _timeout(epoch: int, **overrides: Any) -> _Line:
+    return {"type": "timeout", "call_id": "7", "epoch": epoch, "cause": "DEADLINE", **overrides}
 
 
-def _result(epoch: int | None, outcome: str = "SUCCESS", **more: Any) -> _Line:
+def _result(epoch: int | None, outcome: str = "SUCCESS", **overrides: Any) -> _Line:
     payload = "seat 12 held" if outcome == "SUCCESS" else None
-    return {"type": "result", "call_id": "7", "epoch": epoch, "outcome": outcome, "payload": payload, **more}
+    return {"type": "result", "call_id": "7", "epoch": epoch, "outcome": outcome, "payload": payload, **overrides}
 
 
-def _compensation(epoch: int, outcome: str = "OK", **more: Any) -> _Line:
-    return {"type": "compensation", "call_id": "7", "epoch": epoch, "outcome": outcome, **more}
+def _compensation(epoch: int, outcome: str = "OK", **overrides: Any) -> _Line:
+    return {"type": "compensation", "call_id": "7", "epoch": epoch, "outcome": outcome, **overrides}
 
 
-EIGHT = (
+DEFAULT_TRACES = (
     _trace("happy_success", "The answer comes in time and commits.", _call(), _result(1)),
     _trace(
         "timeout_then_compensate",
@@ -103,7 +103,7 @@ EIGHT = (
 )
 """Run by default. Scripts depend on these names and their order."""
 
-THREE_QUESTIONS = (
+FAQ_TRACES = (
     _trace(
         "compensate_result_before_the_bump",
         "A compensation answers before the fence. It is rejected, and sent again after the fence.",
@@ -131,7 +131,7 @@ THREE_QUESTIONS = (
     ),
 )
 
-FURTHER = (
+EXTRA_TRACES = (
     _trace(
         "timeout_crosses_its_call",
         "The timeout arrives before its call. The call is cancelled, and nothing is sent.",
@@ -316,15 +316,15 @@ FURTHER = (
     ),
 )
 
-ALL = EIGHT + THREE_QUESTIONS + FURTHER
+ALL_TRACES = DEFAULT_TRACES + FAQ_TRACES + EXTRA_TRACES
 
 
-def named(name: str) -> NamedTrace:
+def get_trace(name: str) -> NamedTrace:
     """Return a built-in trace. Raises UsageError for an unknown name."""
-    for trace in ALL:
+    for trace in ALL_TRACES:
         if trace.name == name:
             return trace
-    raise UsageError(f"no built-in trace is called {name!r}; there are {', '.join(trace.name for trace in ALL)}")
+    raise UsageError(f"no built-in trace is called {name!r}; there are {', '.join(trace.name for trace in ALL_TRACES)}")
 
 
 def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
@@ -333,8 +333,8 @@ def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = Fa
     Raises UsageError for an unparsable line unless `allow_undecodable` is set. Otherwise a typo could silently drop a
     timeout, and the trace would still pass.
     """
-    ended = (line if line.endswith(b"\n") else line + b"\n" for line in lines)
-    return from_chunks(name, ended, allow_undecodable=allow_undecodable)
+    terminated = (line if line.endswith(b"\n") else line + b"\n" for line in lines)
+    return from_chunks(name, terminated, allow_undecodable=allow_undecodable)
 
 
 def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
@@ -353,25 +353,25 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
     trace = NamedTrace(name, "From a file.", tuple(lines))
-    wrong = [] if allow_undecodable else list(_no_events(trace.lines))
-    if wrong:
-        number, why = wrong[0]
-        more = ""
-        if len(wrong) > 1:
-            more = f" In total, {len(wrong)} lines are not events."
-        how = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
-        raise UsageError(f"{name}: line {number} is no event: {why}.{more} {how}")
+    errors = [] if allow_undecodable else list(_iter_parse_errors(trace.lines))
+    if errors:
+        line_number, reason = errors[0]
+        total_suffix = ""
+        if len(errors) > 1:
+            total_suffix = f" In total, {len(errors)} lines are not events."
+        hint = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
+        raise UsageError(f"{name}: line {line_number} is no event: {reason}.{total_suffix} {hint}")
     return trace
 
 
-def _no_events(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
-    for number, line in enumerate(lines):
+def _iter_parse_errors(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
+    for index, line in enumerate(lines):
         if not line:
             continue
         try:
-            read_event(line, number)
+            read_event(line, index)
         except LineError as error:
-            yield number + 1, str(error)
+            yield index + 1, str(error)
 
 
 TEMPLATE = """\

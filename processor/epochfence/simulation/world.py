@@ -31,7 +31,7 @@ class Promise(StrEnum):
     IDEMPOTENT_SKIP = "idempotent-skip"
 
 
-WHAT_IS_PROMISED = {
+PROMISE_DESCRIPTIONS = {
     Promise.FINAL: "after a compensation the resource refuses every older fence token",
     Promise.FAILURE_HONEST: "FAILURE means that no execution under the token had an effect or can still have one",
     Promise.STARTED_ONCE: "a dispatch is started at most once, unless the tool is declared idempotent",
@@ -65,24 +65,24 @@ class ExplorationSettings:
     """How many events may come from a sender that ignores the protocol."""
     broken: Promise | None = None
 
-    def keeps(self, promise: Promise) -> bool:
-        return promise is not self.broken and promise in self.relied_on()
+    def assumes(self, promise: Promise) -> bool:
+        return promise is not self.broken and promise in self.required_promises()
 
-    def relied_on(self) -> tuple[Promise, ...]:
+    def required_promises(self) -> tuple[Promise, ...]:
         """Return the promises that the protocol needs under these settings.
 
         `Orphans.REPORT` needs a final compensator. `Orphans.COMPENSATE` instead needs a reply after every execution.
         """
-        final = self.orphans is Orphans.REPORT
-        left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST} if final else {Promise.FINAL}
-        left_out.add(Promise.STARTED_ONCE if self.runs_again else Promise.KEY_HONOURED)
-        if final or not self.runs_again:
+        is_final = self.orphans is Orphans.REPORT
+        unneeded = {Promise.ANSWERED, Promise.ANSWERED_LAST} if is_final else {Promise.FINAL}
+        unneeded.add(Promise.STARTED_ONCE if self.may_rerun else Promise.KEY_HONOURED)
+        if is_final or not self.may_rerun:
             # Unique ids are irrelevant if the tool runs only once, or if late results are merely reported.
-            left_out.add(Promise.EXECUTION_ID)
-        return tuple(promise for promise in Promise if promise not in left_out)
+            unneeded.add(Promise.EXECUTION_ID)
+        return tuple(promise for promise in Promise if promise not in unneeded)
 
     @property
-    def runs_again(self) -> bool:
+    def may_rerun(self) -> bool:
         return self.idempotent or self.policy is Policy.REPLAY
 
 
@@ -90,15 +90,15 @@ class ExecutionState(IntEnum):
     """The state of one execution of a CALL dispatch."""
 
     RUNNING = 1
-    LANDED = 2
+    EFFECT_APPLIED = 2
     """The effect exists, but no result has been sent yet."""
-    OVER = 3
-    HAD_EFFECT = 4
-    GIVEN_UP = 5
+    DONE_NO_EFFECT = 3
+    DONE_WITH_EFFECT = 4
+    ABANDONED = 5
     """The gateway has reported UNKNOWN, but the execution may still take effect."""
 
 
-class Executions(NamedTuple):
+class DispatchedCall(NamedTuple):
     """The gateway's state for one CALL dispatch."""
 
     epoch: int
@@ -112,30 +112,30 @@ class PendingCompensation(NamedTuple):
 
     epoch: int
     key: int
-    delivered: int
+    delivery_count: int
 
 
-class Outside(NamedTuple):
+class WorldState(NamedTuple):
     """The state of the resource and the participants, and the remaining fault budgets."""
 
     effects: int
     """The number of existing effects of the call; -1 if a missing effect was undone."""
     highest_token: int
     """The highest epoch that the resource has seen; 0 if it does not remember tokens."""
-    calls: tuple[Executions, ...]
+    calls: tuple[DispatchedCall, ...]
     compensations: tuple[PendingCompensation, ...]
-    keys_done: tuple[int, ...]
-    duplicates: int
-    hostile: int
+    completed_undo_keys: tuple[int, ...]
+    duplicate_budget: int
+    hostile_budget: int
 
     @property
-    def at_rest(self) -> bool:
+    def is_quiescent(self) -> bool:
         """Whether no started execution can still produce an effect or a reply."""
-        moving = (ExecutionState.RUNNING, ExecutionState.LANDED, ExecutionState.GIVEN_UP)
-        return not any(run in moving for call in self.calls for run in call.runs)
+        active_states = (ExecutionState.RUNNING, ExecutionState.EFFECT_APPLIED, ExecutionState.ABANDONED)
+        return not any(run in active_states for call in self.calls for run in call.runs)
 
 
-class PendingAnswer(NamedTuple):
+class PendingReply(NamedTuple):
     """A Result (if `from_tool`) or Compensation in flight to the processor."""
 
     from_tool: bool
@@ -146,163 +146,184 @@ class PendingAnswer(NamedTuple):
 
 class ParticipantStep(NamedTuple):
     actor: str
-    what: str
-    after: Outside
-    answers: tuple[PendingAnswer, ...]
+    description: str
+    next_world: WorldState
+    replies: tuple[PendingReply, ...]
 
 
-def start(settings: ExplorationSettings) -> Outside:
-    return Outside(0, 0, (), (), (), settings.duplicates, settings.hostile)
+def initial_world(settings: ExplorationSettings) -> WorldState:
+    return WorldState(0, 0, (), (), (), settings.duplicates, settings.hostile)
 
 
-def moves(outside: Outside, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
-    for call in outside.calls:
-        yield from _gateway(outside, call, settings)
-    for asked in outside.compensations:
-        if asked.delivered < settings.deliveries:
-            yield from _compensator(outside, asked, settings)
+def iter_moves(world: WorldState, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
+    for call in world.calls:
+        yield from _iter_gateway_moves(world, call, settings)
+    for pending in world.compensations:
+        if pending.delivery_count < settings.deliveries:
+            yield from _iter_compensator_moves(world, pending, settings)
 
 
 # ---- the gateway and its tool -----------------------------------------------------------------------------------
 
 
-def _gateway(outside: Outside, call: Executions, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
-    again = settings.idempotent or settings.broken is Promise.STARTED_ONCE
-    if not call.failed and len(call.runs) < (settings.deliveries if again else 1):
+def _iter_gateway_moves(
+    world: WorldState, call: DispatchedCall, settings: ExplorationSettings
+) -> Iterator[ParticipantStep]:
+    may_restart = settings.idempotent or settings.broken is Promise.STARTED_ONCE
+    if not call.failed and len(call.runs) < (settings.deliveries if may_restart else 1):
         started = call._replace(runs=(*call.runs, ExecutionState.RUNNING))
-        yield ParticipantStep("gateway", f"starts the call of epoch {call.epoch}", _with_call(outside, started), ())
-    for number, run in enumerate(call.runs):
+        yield ParticipantStep("gateway", f"starts the call of epoch {call.epoch}", _with_call(world, started), ())
+    for index, run in enumerate(call.runs):
         if run is ExecutionState.RUNNING:
-            yield from _running(outside, call, number, settings)
-        elif run is ExecutionState.LANDED:
-            yield from _landed(outside, call, number, settings)
-        elif run is ExecutionState.GIVEN_UP:
-            yield _ended(outside, call, number, "dies without an effect")
-            if not _is_refused(outside, call, settings):
-                after = _ended(outside, call, number, "has its effect without an answer", ExecutionState.HAD_EFFECT)
-                yield after._replace(after=_effect_lands(after.after, call.epoch, settings))
+            yield from _iter_running_moves(world, call, index, settings)
+        elif run is ExecutionState.EFFECT_APPLIED:
+            yield from _iter_applied_moves(world, call, index, settings)
+        elif run is ExecutionState.ABANDONED:
+            yield _build_execution_step(world, call, index, "dies without an effect")
+            if not _is_fenced_out(world, call, settings):
+                step = _build_execution_step(
+                    world, call, index, "has its effect without an answer", ExecutionState.DONE_WITH_EFFECT
+                )
+                yield step._replace(next_world=_apply_effect(step.next_world, call.epoch, settings))
 
 
-def _running(
-    outside: Outside, call: Executions, number: int, settings: ExplorationSettings
+def _iter_running_moves(
+    world: WorldState, call: DispatchedCall, index: int, settings: ExplorationSettings
 ) -> Iterator[ParticipantStep]:
-    unreported, unfinished = _may_go_silent(settings)
-    if not _is_refused(outside, call, settings):
-        landed = _ended(outside, call, number, "has its effect", ExecutionState.LANDED)
-        yield landed._replace(after=_effect_lands(landed.after, call.epoch, settings))
-    others = call.runs[:number] + call.runs[number + 1 :]
-    if all(run is ExecutionState.OVER for run in others) or not settings.keeps(Promise.FAILURE_HONEST):
-        yield _ended(
-            outside, call._replace(failed=True), number, "fails", ExecutionState.OVER, settings, Outcome.FAILURE
+    may_omit_reply, may_reply_early = _get_reply_faults(settings)
+    if not _is_fenced_out(world, call, settings):
+        step = _build_execution_step(world, call, index, "has its effect", ExecutionState.EFFECT_APPLIED)
+        yield step._replace(next_world=_apply_effect(step.next_world, call.epoch, settings))
+    others = call.runs[:index] + call.runs[index + 1 :]
+    if all(run is ExecutionState.DONE_NO_EFFECT for run in others) or not settings.assumes(Promise.FAILURE_HONEST):
+        yield _build_execution_step(
+            world, call._replace(failed=True), index, "fails", ExecutionState.DONE_NO_EFFECT, settings, Outcome.FAILURE
         )
-    yield _ended(outside, call, number, "ends without an effect", ExecutionState.OVER, settings, Outcome.UNKNOWN)
-    if unreported:
-        yield _ended(outside, call, number, "dies without an effect, unreported")
-    if unfinished:
-        yield _ended(
-            outside, call, number, "is given up while it runs", ExecutionState.GIVEN_UP, settings, Outcome.UNKNOWN
+    yield _build_execution_step(
+        world, call, index, "ends without an effect", ExecutionState.DONE_NO_EFFECT, settings, Outcome.UNKNOWN
+    )
+    if may_omit_reply:
+        yield _build_execution_step(world, call, index, "dies without an effect, unreported")
+    if may_reply_early:
+        yield _build_execution_step(
+            world, call, index, "is given up while it runs", ExecutionState.ABANDONED, settings, Outcome.UNKNOWN
         )
 
 
-def _landed(
-    outside: Outside, call: Executions, number: int, settings: ExplorationSettings
+def _iter_applied_moves(
+    world: WorldState, call: DispatchedCall, index: int, settings: ExplorationSettings
 ) -> Iterator[ParticipantStep]:
-    had = ExecutionState.HAD_EFFECT
-    yield _ended(outside, call, number, "is answered", had, settings, Outcome.SUCCESS)
-    yield _ended(outside, call, number, "is answered by a gateway that forgot", had, settings, Outcome.UNKNOWN)
+    done = ExecutionState.DONE_WITH_EFFECT
+    yield _build_execution_step(world, call, index, "is answered", done, settings, Outcome.SUCCESS)
+    yield _build_execution_step(
+        world, call, index, "is answered by a gateway that forgot", done, settings, Outcome.UNKNOWN
+    )
     if settings.duplicates:
         both = (Outcome.SUCCESS, Outcome.UNKNOWN)
-        yield _ended(outside, call, number, "is answered, and again by a gateway that forgot", had, settings, *both)
+        yield _build_execution_step(
+            world, call, index, "is answered, and again by a gateway that forgot", done, settings, *both
+        )
     if settings.broken is Promise.FAILURE_HONEST:
-        yield _ended(outside, call, number, "is told as a failure", had, settings, Outcome.FAILURE)
-    if _may_go_silent(settings)[0]:
-        yield _ended(outside, call, number, "dies after its effect, unreported", had)
+        yield _build_execution_step(world, call, index, "is told as a failure", done, settings, Outcome.FAILURE)
+    if _get_reply_faults(settings)[0]:
+        yield _build_execution_step(world, call, index, "dies after its effect, unreported", done)
 
 
-def _may_go_silent(settings: ExplorationSettings) -> tuple[bool, bool]:
+def _get_reply_faults(settings: ExplorationSettings) -> tuple[bool, bool]:
     """Return whether an execution may (end without a reply, be replied to while still running)."""
-    final = settings.keeps(Promise.FINAL)
-    return final or settings.broken is Promise.ANSWERED, final or settings.broken is Promise.ANSWERED_LAST
+    is_final = settings.assumes(Promise.FINAL)
+    return is_final or settings.broken is Promise.ANSWERED, is_final or settings.broken is Promise.ANSWERED_LAST
 
 
-def _is_refused(outside: Outside, call: Executions, settings: ExplorationSettings) -> bool:
-    return settings.keeps(Promise.FINAL) and call.epoch < outside.highest_token
+def _is_fenced_out(world: WorldState, call: DispatchedCall, settings: ExplorationSettings) -> bool:
+    return settings.assumes(Promise.FINAL) and call.epoch < world.highest_token
 
 
-def _effect_lands(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
-    one_effect = settings.keeps(Promise.KEY_HONOURED)
-    effects = max(outside.effects, min(outside.effects + 1, 1)) if one_effect else outside.effects + 1
-    return _seen(outside._replace(effects=effects), epoch, settings)
+def _apply_effect(world: WorldState, epoch: int, settings: ExplorationSettings) -> WorldState:
+    is_deduplicated = settings.assumes(Promise.KEY_HONOURED)
+    effects = max(world.effects, min(world.effects + 1, 1)) if is_deduplicated else world.effects + 1
+    return _record_token(world._replace(effects=effects), epoch, settings)
 
 
-def _seen(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
-    if not settings.keeps(Promise.FINAL):
-        return outside
-    return outside._replace(highest_token=max(outside.highest_token, epoch))
+def _record_token(world: WorldState, epoch: int, settings: ExplorationSettings) -> WorldState:
+    if not settings.assumes(Promise.FINAL):
+        return world
+    return world._replace(highest_token=max(world.highest_token, epoch))
 
 
-def _ended(
-    outside: Outside,
-    call: Executions,
-    number: int,
-    what: str,
-    run: ExecutionState = ExecutionState.OVER,
+def _build_execution_step(
+    world: WorldState,
+    call: DispatchedCall,
+    index: int,
+    description: str,
+    new_state: ExecutionState = ExecutionState.DONE_NO_EFFECT,
     settings: ExplorationSettings | None = None,
     *outcomes: Outcome,
 ) -> ParticipantStep:
     """Move execution `index` to `new_state`, sending one reply per outcome."""
-    runs = (*call.runs[:number], run, *call.runs[number + 1 :])
+    runs = (*call.runs[:index], new_state, *call.runs[index + 1 :])
     shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
-    name = "x" if shared_id else f"x{call.epoch}.{number + 1}"
-    answers = tuple(PendingAnswer(True, call.epoch, name, outcome) for outcome in outcomes)
-    after = _with_call(outside, call._replace(runs=runs))
-    said = ", ".join(outcomes)
+    execution_id = "x" if shared_id else f"x{call.epoch}.{index + 1}"
+    replies = tuple(PendingReply(True, call.epoch, execution_id, outcome) for outcome in outcomes)
+    next_world = _with_call(world, call._replace(runs=runs))
+    outcome_text = ", ".join(outcomes)
     actor = "gateway" if outcomes else "tool"
     return ParticipantStep(
-        actor, f"execution x{call.epoch}.{number + 1} {what}" + (f": {said}" if said else ""), after, answers
+        actor,
+        f"execution x{call.epoch}.{index + 1} {description}" + (f": {outcome_text}" if outcome_text else ""),
+        next_world,
+        replies,
     )
 
 
-def _with_call(outside: Outside, call: Executions) -> Outside:
-    calls = tuple(call if other.epoch == call.epoch else other for other in outside.calls)
-    return outside._replace(calls=calls)
+def _with_call(world: WorldState, call: DispatchedCall) -> WorldState:
+    calls = tuple(call if other.epoch == call.epoch else other for other in world.calls)
+    return world._replace(calls=calls)
 
 
 # ---- the compensator --------------------------------------------------------------------------------------------
 
 
-def _compensator(
-    outside: Outside, asked: PendingCompensation, settings: ExplorationSettings
+def _iter_compensator_moves(
+    world: WorldState, pending: PendingCompensation, settings: ExplorationSettings
 ) -> Iterator[ParticipantStep]:
-    epoch = asked.epoch
-    key = asked.key
+    epoch = pending.epoch
+    key = pending.key
     compensations = tuple(
-        asked._replace(delivered=asked.delivered + 1) if other.epoch == epoch else other
-        for other in outside.compensations
+        pending._replace(delivery_count=pending.delivery_count + 1) if other.epoch == epoch else other
+        for other in world.compensations
     )
-    before = outside._replace(compensations=compensations)
-    name = f"c{key}"
-    if key in outside.keys_done:
-        skipped = f"{name}.{epoch}" if settings.broken is Promise.IDEMPOTENT_SKIP else name
-        yield _compensated(f"skips key {key} in epoch {epoch}, it is done: OK", before, epoch, Outcome.OK, skipped)
+    before = world._replace(compensations=compensations)
+    execution_id = f"c{key}"
+    if key in world.completed_undo_keys:
+        reported_id = f"{execution_id}.{epoch}" if settings.broken is Promise.IDEMPOTENT_SKIP else execution_id
+        yield _build_compensator_step(
+            f"skips key {key} in epoch {epoch}, it is done: OK", before, epoch, Outcome.OK, reported_id
+        )
         return
     undone = _undo(before, epoch, settings)
-    done = undone._replace(keys_done=tuple(sorted((*undone.keys_done, key))))
-    yield _compensated(f"undoes under key {key} in epoch {epoch}: OK", done, epoch, Outcome.OK, name)
-    yield _compensated(f"fails in epoch {epoch}: FAILED", before, epoch, Outcome.FAILED, f"f{epoch}")
-    yield _compensated(f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, epoch, Outcome.UNKNOWN, f"u{epoch}")
+    done = undone._replace(completed_undo_keys=tuple(sorted((*undone.completed_undo_keys, key))))
+    yield _build_compensator_step(f"undoes under key {key} in epoch {epoch}: OK", done, epoch, Outcome.OK, execution_id)
+    yield _build_compensator_step(f"fails in epoch {epoch}: FAILED", before, epoch, Outcome.FAILED, f"f{epoch}")
+    yield _build_compensator_step(
+        f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, epoch, Outcome.UNKNOWN, f"u{epoch}"
+    )
     yield ParticipantStep("compensator", f"undoes in epoch {epoch} and dies", undone, ())
     if settings.broken is Promise.OK_HONEST:
-        lied = before._replace(keys_done=done.keys_done)
-        yield _compensated(f"does nothing in epoch {epoch}: OK", lied, epoch, Outcome.OK, name)
+        falsely_done = before._replace(completed_undo_keys=done.completed_undo_keys)
+        yield _build_compensator_step(
+            f"does nothing in epoch {epoch}: OK", falsely_done, epoch, Outcome.OK, execution_id
+        )
 
 
-def _undo(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
+def _undo(world: WorldState, epoch: int, settings: ExplorationSettings) -> WorldState:
     effects = 0
     if settings.broken is Promise.NO_BLIND_INVERSE:
-        effects = max(outside.effects - 1, -1)
-    return _seen(outside._replace(effects=effects), epoch, settings)
+        effects = max(world.effects - 1, -1)
+    return _record_token(world._replace(effects=effects), epoch, settings)
 
 
-def _compensated(what: str, after: Outside, epoch: int, outcome: Outcome, execution_id: str) -> ParticipantStep:
-    return ParticipantStep("compensator", what, after, (PendingAnswer(False, epoch, execution_id, outcome),))
+def _build_compensator_step(
+    description: str, next_world: WorldState, epoch: int, outcome: Outcome, execution_id: str
+) -> ParticipantStep:
+    return ParticipantStep("compensator", description, next_world, (PendingReply(False, epoch, execution_id, outcome),))

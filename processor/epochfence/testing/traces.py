@@ -20,8 +20,8 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.simulation.controls import Control, control_named
-from epochfence.simulation.simulate import TraceResult, report, simulate
+from epochfence.simulation.controls import Control, parse_control
+from epochfence.simulation.simulate import TraceResult, format_report, simulate
 from epochfence.simulation.traces import NamedTrace, from_chunks
 from epochfence.wire.jsonl import LineError, read_event, to_json
 
@@ -53,7 +53,7 @@ class Checked:
         return self.run.naive_broken
 
     def __str__(self) -> str:
-        return "\n".join(report(self.run))
+        return "\n".join(format_report(self.run))
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +148,7 @@ class Trace:
         name.
         """
         if isinstance(control, str):
-            control = control_named(control)
+            control = parse_control(control)
         return Checked(simulate(NamedTrace(self.name, "From a test.", self.lines), control, parameters))
 
     @property

@@ -18,7 +18,7 @@ from epochfence.simulation.exploration_report import missing_rows
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.simulate import as_json, simulate
-from epochfence.simulation.traces import ALL, named
+from epochfence.simulation.traces import ALL_TRACES, get_trace
 from epochfence.simulation.world import ExplorationSettings
 from epochfence.wire.jsonl import to_json
 from tests.property import test_task_faults as faults
@@ -57,7 +57,7 @@ def _all_tests_of(module: ModuleType) -> None:
 
 def trace() -> str | None:
     """The built-in traces and their properties, and the shared cases."""
-    for built_in in ALL:
+    for built_in in ALL_TRACES:
         for failure in simulate(built_in).failures:
             return f"{built_in.name}: {failure}"
     return None
@@ -66,7 +66,7 @@ def trace() -> str | None:
 def case() -> str | None:
     """The shared cases, field by field."""
     for wanted in acceptance.CASES:
-        acceptance.assert_came_out(as_json(simulate(named(wanted["name"])))["fenced"], wanted["decisions"])
+        acceptance.assert_came_out(as_json(simulate(get_trace(wanted["name"])))["fenced"], wanted["decisions"])
     return None
 
 
@@ -90,7 +90,7 @@ def explorer() -> str | None:
         explored = Explorer(settings).run(max_states=60_000)
         if explored.counterexample is not None:
             steps = len(explored.counterexample.steps)
-            return f"{explored.counterexample.why}, in {steps} steps"
+            return f"{explored.counterexample.violation}, in {steps} steps"
         missing = [row for row in missing_rows(explored) if row != 13 or settings.operator_epochs]
         if missing:
             return f"rows {missing} are never reached"

@@ -13,7 +13,7 @@ import pytest
 
 from epochfence.protocol.ledgers import LedgerVerdict
 from epochfence.protocol.vocabulary import Reason, Verdict
-from epochfence.simulation.traces import ALL
+from epochfence.simulation.traces import ALL_TRACES
 from epochfence.wire import routing
 from epochfence.wire.jsonl import read_event
 from tests.support.independent.chain import ZERO, hash_of_decisions, hash_of_inputs
@@ -341,4 +341,4 @@ def test_ids_are_as_long_and_as_odd_as_they_may_be() -> None:
 
 
 def test_every_built_in_trace_is_a_vector() -> None:
-    assert {trace.name for trace in ALL} <= {story["name"] for story in lines("fold.jsonl")}
+    assert {trace.name for trace in ALL_TRACES} <= {story["name"] for story in lines("fold.jsonl")}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from epochfence.simulation.controls import WHAT_IS_WRONG, Control
+from epochfence.simulation.controls import CONTROL_DESCRIPTIONS, Control
 from epochfence.simulation.simulate import simulate
-from epochfence.simulation.traces import named
+from epochfence.simulation.traces import get_trace
 
 RED = [
     (Control.NO_FENCE, "late_success_after_compensate", "ghost write: SUCCESS of epoch 1"),
@@ -23,14 +23,14 @@ RED = [
 
 @pytest.mark.parametrize(("control", "trace", "why"), RED, ids=[str(red[0]) for red in RED])
 def test_a_control_goes_red(control: Control, trace: str, why: str) -> None:
-    assert not simulate(named(trace)).failures
-    assert any(why in failure.why for failure in simulate(named(trace), control).failures)
+    assert not simulate(get_trace(trace)).failures
+    assert any(why in failure.why for failure in simulate(get_trace(trace), control).failures)
 
 
 @pytest.mark.parametrize("control", Control)
 def test_a_control_is_right_where_nothing_goes_wrong(control: Control) -> None:
-    assert not simulate(named("happy_success"), control).failures
+    assert not simulate(get_trace("happy_success"), control).failures
 
 
 def test_every_control_is_told_and_shown() -> None:
-    assert set(WHAT_IS_WRONG) == set(Control) == {control for control, _, _ in RED}
+    assert set(CONTROL_DESCRIPTIONS) == set(Control) == {control for control, _, _ in RED}

@@ -14,10 +14,10 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, Orphans, Outcome, Reason, Status, Verdict
 from epochfence.simulation.controls import Control
-from epochfence.simulation.last_writer import is_broken, last_writer
-from epochfence.simulation.properties import RULES, check
-from epochfence.simulation.simulate import MAX_FAILURES_TOLD, TraceResult, as_json, report, simulate
-from epochfence.simulation.traces import ALL, EIGHT, FURTHER, THREE_QUESTIONS, from_file, named
+from epochfence.simulation.last_writer import has_ghost_write, run_last_writer
+from epochfence.simulation.properties import RULES, check_properties
+from epochfence.simulation.simulate import MAX_REPORTED_FAILURES, TraceResult, as_json, format_report, simulate
+from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, EXTRA_TRACES, FAQ_TRACES, from_file, get_trace
 from tests.support.logs.builders import HELD, Log, call, compensation, result, timeout
 
 ORPHANS = call(orphans=Orphans.COMPENSATE)
@@ -26,7 +26,7 @@ ORPHANS = call(orphans=Orphans.COMPENSATE)
 
 
 def test_the_eight_are_these_in_this_order() -> None:
-    assert [trace.name for trace in EIGHT] == [
+    assert [trace.name for trace in DEFAULT_TRACES] == [
         "happy_success",
         "timeout_then_compensate",
         "late_success_after_compensate",
@@ -36,21 +36,25 @@ def test_the_eight_are_these_in_this_order() -> None:
         "ghost_then_duplicate_compensate",
         "success_before_timeout_ignored",
     ]
-    assert len(THREE_QUESTIONS) == 3
+    assert len(FAQ_TRACES) == 3
 
 
 def test_names_differ_and_every_trace_says_what_it_teaches() -> None:
-    assert len({trace.name for trace in ALL}) == len(ALL) == len(EIGHT) + len(THREE_QUESTIONS) + len(FURTHER)
-    assert len({trace.sentence for trace in ALL}) == len(ALL)
-    assert all(trace.lines and trace.sentence.endswith(".") for trace in ALL)
+    assert (
+        len({trace.name for trace in ALL_TRACES})
+        == len(ALL_TRACES)
+        == len(DEFAULT_TRACES) + len(FAQ_TRACES) + len(EXTRA_TRACES)
+    )
+    assert len({trace.sentence for trace in ALL_TRACES}) == len(ALL_TRACES)
+    assert all(trace.lines and trace.sentence.endswith(".") for trace in ALL_TRACES)
 
 
 def test_an_unknown_name_is_answered_with_the_names() -> None:
     with pytest.raises(UsageError, match="happy_success, timeout_then_compensate"):
-        named("happy")
+        get_trace("happy")
 
 
-@pytest.mark.parametrize("trace", ALL, ids=lambda trace: trace.name)
+@pytest.mark.parametrize("trace", ALL_TRACES, ids=lambda trace: trace.name)
 def test_every_trace_keeps_the_properties(trace: Any) -> None:
     run = simulate(trace)
     assert run.failures == ()
@@ -61,7 +65,7 @@ def test_every_trace_keeps_the_properties(trace: Any) -> None:
 
 
 def naive(*events: Event | None) -> list[str]:
-    return [f"{write.state}{' ghost' * write.ghost}" for write in last_writer(events)]
+    return [f"{write.state}{' ghost' * write.ghost}" for write in run_last_writer(events)]
 
 
 def test_the_last_write_stands() -> None:
@@ -90,15 +94,15 @@ def test_histories_without_a_ghost_write_are_not_called_broken() -> None:
         [call(), timeout(1), call(), result(1)],
         [call(), timeout(1, call_id="8"), result(1)],
     ):
-        assert not is_broken(last_writer(events))
+        assert not has_ghost_write(run_last_writer(events))
 
 
 def test_once_broken_it_stays_broken() -> None:
-    assert is_broken(last_writer([call(), timeout(1), result(1), compensation(2)]))
+    assert has_ghost_write(run_last_writer([call(), timeout(1), result(1), compensation(2)]))
 
 
 def test_it_is_broken_on_these_of_the_eight() -> None:
-    assert [trace.name for trace in EIGHT if simulate(trace).naive_broken] == [
+    assert [trace.name for trace in DEFAULT_TRACES if simulate(trace).naive_broken] == [
         "late_success_after_compensate",
         "compensate_then_late_success",
         "ghost_then_duplicate_compensate",
@@ -109,7 +113,7 @@ def test_it_is_broken_on_these_of_the_eight() -> None:
 
 
 def without_the_fence(name: str) -> TraceResult:
-    return simulate(named(name), Control.NO_FENCE)
+    return simulate(get_trace(name), Control.NO_FENCE)
 
 
 def test_without_the_fence_the_late_success_commits_after_the_compensation_was_sent() -> None:
@@ -121,15 +125,15 @@ def test_without_the_fence_the_late_success_commits_after_the_compensation_was_s
     assert "ghost write: SUCCESS of epoch 1" in run.failures[1].why
 
 
-@pytest.mark.parametrize("trace", ALL, ids=lambda trace: trace.name)
+@pytest.mark.parametrize("trace", ALL_TRACES, ids=lambda trace: trace.name)
 def test_without_the_fence_a_trace_is_red_exactly_if_a_timeout_would_have_raised_an_epoch(trace: Any) -> None:
     raised = any(d.event == "TIMEOUT" and d.dispatch is not None for d in simulate(trace).decisions)
     assert bool(simulate(trace, Control.NO_FENCE).failures) == raised
 
 
 def test_the_control_leaves_a_call_that_was_cancelled_before_it_opened_alone() -> None:
-    assert without_the_fence("timeout_crosses_its_call").decisions == simulate(ALL[11]).decisions
-    assert ALL[11].name == "timeout_crosses_its_call"
+    assert without_the_fence("timeout_crosses_its_call").decisions == simulate(ALL_TRACES[11]).decisions
+    assert ALL_TRACES[11].name == "timeout_crosses_its_call"
 
 
 # ---- the properties ----------------------------------------------------------------------------------------------
@@ -138,9 +142,9 @@ def test_the_control_leaves_a_call_that_was_cancelled_before_it_opened_alone() -
 def doctored(number: int, *events: Event, **changes: Any) -> list[str]:
     """What the properties say after the decision about one event was changed."""
     decisions: list[Decision] = Log(*events).decisions
-    assert check(events, decisions) == []
+    assert check_properties(events, decisions) == []
     decisions[number] = replace(decisions[number], **changes)
-    return [failure.why for failure in check(events, decisions) if failure.number == number]
+    return [failure.why for failure in check_properties(events, decisions) if failure.number == number]
 
 
 def dispatch_of(number: int, *events: Event, **changes: Any) -> Any:
@@ -247,7 +251,7 @@ def test_a_property_goes_red(why: str, number: int, events: tuple[Event, ...], c
 
 def test_a_missing_decision_is_red() -> None:
     log = Log(*LATE)
-    (failure,) = check(LATE, log.decisions[:-1])
+    (failure,) = check_properties(LATE, log.decisions[:-1])
     assert "4 events have 3 decisions" in failure.why
 
 
@@ -257,21 +261,21 @@ def test_a_cancelled_call_may_be_forgotten_and_opened() -> None:
     for event, timestamp_ms in zip(events, (0, 11, 11), strict=True):
         log.say(event, timestamp_ms)
     assert log.decisions[2].verdict is Verdict.OPEN
-    assert check(events, log.decisions) == []
+    assert check_properties(events, log.decisions) == []
 
 
 def test_a_body_that_is_too_large_for_the_partition_compensates_nothing() -> None:
     small, ok = call(arguments=None), compensation(2)
     events = (small, timeout(1), compensation(2, payload=b"12345", execution_id="y"), ok)
     decisions = Log(*events, parameters=Parameters(max_body_bytes=4)).decisions
-    assert check(events, decisions, 4) == []
-    (failure,) = check(events, decisions, 5)
+    assert check_properties(events, decisions, 4) == []
+    (failure,) = check_properties(events, decisions, 5)
     assert failure.why == "a double compensation was not reported"
 
 
 def test_poison_must_be_named() -> None:
     decision = replace(Log(result(1)).decisions[0], orphaned_effect=False)
-    assert [failure.why for failure in check([None], [decision])] == [
+    assert [failure.why for failure in check_properties([None], [decision])] == [
         "a record that is no event did not get UNDECODABLE"
     ]
 
@@ -285,9 +289,9 @@ def test_every_property_has_an_example_that_is_red() -> None:
             decisions[number] = replace(decisions[number], **changes)
             others = tuple(other for other in RULES if other is not rule)
             with pytest.MonkeyPatch.context() as patch:
-                everything = check(events, decisions)
+                everything = check_properties(events, decisions)
                 patch.setattr("epochfence.simulation.properties.RULES", others)
-                told[rule] |= set(everything) - set(check(events, decisions))
+                told[rule] |= set(everything) - set(check_properties(events, decisions))
     assert [rule.__name__ for rule, failures in told.items() if not failures] == []
 
 
@@ -300,23 +304,25 @@ def test_every_property_has_an_example_that_is_red() -> None:
     ],
 )
 def test_a_trace_whose_call_never_opened_shows_nothing(wrong: dict[str, Any], why: str) -> None:
-    first, *others = named("late_success_after_compensate").lines
+    first, *others = get_trace("late_success_after_compensate").lines
     refused = json.dumps({**json.loads(first), **wrong}).encode()
-    assert why in report(simulate(from_file("mine", [refused, *others])))[3]
+    assert why in format_report(simulate(from_file("mine", [refused, *others])))[3]
     # Where the call opens all the same, the refused one is part of the story.
     assert simulate(from_file("mine", [refused, first, *others])).failures == ()
 
 
 def test_a_trace_without_a_call_shows_nothing() -> None:
-    trace = from_file("mine", named("happy_success").lines[1:])
-    assert report(simulate(trace))[3] == "PROPERTY FAIL: event 0: no call ever opened: the trace has no tool_call"
+    trace = from_file("mine", get_trace("happy_success").lines[1:])
+    assert (
+        format_report(simulate(trace))[3] == "PROPERTY FAIL: event 0: no call ever opened: the trace has no tool_call"
+    )
 
 
 # ---- what is printed ---------------------------------------------------------------------------------------------
 
 
 def test_a_report_has_four_lines() -> None:
-    assert report(simulate(named("late_success_after_compensate"))) == [
+    assert format_report(simulate(get_trace("late_success_after_compensate"))) == [
         "TRACE late_success_after_compensate",
         "fenced=OPEN 7@0 live=1 INFLIGHT -> CALL | FENCE 7@0 live=2 COMPENSATING -> COMPENSATE"
         " | REJECT STALE_EPOCH 7@0 live=2 COMPENSATING orphaned_effect | COMMIT 7@0 live=2 COMMITTED committed=2",
@@ -326,23 +332,25 @@ def test_a_report_has_four_lines() -> None:
 
 
 def test_a_typed_text_cannot_move_the_cursor() -> None:
-    first, second = (line.replace(b'"7"', b'"\\u001b[2J\\u202e7"') for line in named("happy_success").lines)
-    lines = report(simulate(from_file("a\nb", [first, second])))
+    first, second = (line.replace(b'"7"', b'"\\u001b[2J\\u202e7"') for line in get_trace("happy_success").lines)
+    lines = format_report(simulate(from_file("a\nb", [first, second])))
     assert all(line.isprintable() for line in lines)
     assert lines[1].startswith(r"fenced=OPEN \x1b[2J\u202e7@0 live=1")
 
 
 def test_many_failures_are_told_in_one_line() -> None:
-    trace = from_file("many", [named("happy_success").lines[0], *[b'{"type":"timeout","call_id":"7","epoch":1}'] * 7])
+    trace = from_file(
+        "many", [get_trace("happy_success").lines[0], *[b'{"type":"timeout","call_id":"7","epoch":1}'] * 7]
+    )
     run = simulate(trace, Control.NO_FENCE)
-    assert len(run.failures) > MAX_FAILURES_TOLD
-    (told,) = [line for line in report(run) if line.startswith("PROPERTY")]
-    assert told.endswith(f"; and {len(run.failures) - MAX_FAILURES_TOLD} more")
+    assert len(run.failures) > MAX_REPORTED_FAILURES
+    (told,) = [line for line in format_report(run) if line.startswith("PROPERTY")]
+    assert told.endswith(f"; and {len(run.failures) - MAX_REPORTED_FAILURES} more")
 
 
 def test_lines_that_are_no_events_are_told_with_their_reason() -> None:
-    run = simulate(named("poison_between_events"))
+    run = simulate(get_trace("poison_between_events"))
     assert [number for number, _ in run.not_events] == [1, 2]
     assert "epoch is not a 64-bit integer" in run.not_events[1][1]
-    assert report(run)[2] == "naive_broken=False naive=7 OPEN | - | - | 7 HELD"
+    assert format_report(run)[2] == "naive_broken=False naive=7 OPEN | - | - | 7 HELD"
     assert as_json(run)["not_events"][1] == {"line": 2, "why": run.not_events[1][1]}

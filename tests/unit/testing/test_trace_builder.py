@@ -10,7 +10,7 @@ import pytest
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Cause, Orphans, Policy, Reason, Verdict
 from epochfence.simulation.controls import Control
-from epochfence.simulation.traces import ALL, named
+from epochfence.simulation.traces import ALL_TRACES, get_trace
 from epochfence.testing import Trace
 
 LATE = Trace("late").call("7", tool="refund").timeout().success(epoch=1).compensated(epoch=2)
@@ -81,9 +81,9 @@ def test_to_json_lines_and_back(tmp_path: Path) -> None:
     assert LATE.to_jsonl().count(b"\n") == 4
 
 
-@pytest.mark.parametrize("built_in", ALL, ids=[trace.name for trace in ALL])
+@pytest.mark.parametrize("built_in", ALL_TRACES, ids=[trace.name for trace in ALL_TRACES])
 def test_a_built_in_trace_is_judged_as_simulate_does(built_in: object) -> None:
-    lines = named(built_in.name)  # type: ignore[attr-defined]
+    lines = get_trace(built_in.name)  # type: ignore[attr-defined]
     trace = Trace.from_jsonl(lines.name, b"".join(line + b"\n" for line in lines.lines), allow_undecodable=True)
     assert trace.lines == lines.lines
     assert trace.fenced.holds
