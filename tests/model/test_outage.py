@@ -13,7 +13,7 @@ from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.planner import Terms
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import state_after
-from epochfence.stories.closings import describe_closing
+from epochfence.stories.closings import describe_resolution
 from epochfence.testing import MemoryCluster, run
 from tests.support.contract.operator import charged_late, escalated
 from tests.support.contract.planner import LONG_MS, answer_ok, decisions_of, planning
@@ -95,7 +95,7 @@ async def resolve_at(times_s, cluster, name, how, call_id):
         except NothingToResolveError as error:
             return str(error)
         assert state_after(decisions[-1]) in (State.KEPT, State.UNDONE)
-        return describe_closing(decisions[-1])
+        return describe_resolution(decisions[-1])
 
 
 @pytest.mark.parametrize("stage", [escalated, reported, late_after_escalation, late_after_undo, failed_cleanup])

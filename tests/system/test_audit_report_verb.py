@@ -18,7 +18,7 @@ from epochfence.audit.archive import FileSource
 from epochfence.audit.render.report import MAX_CALLS_PER_LIST, render_report_page, to_timeline_file_name, write_pages
 from epochfence.audit.report import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
-from epochfence.stories.sentences import shell_word
+from epochfence.stories.sentences import shell_quote
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.incident import acted_out
 from tests.support.logs.memory_archive import MemoryArchive, asked_about
@@ -168,8 +168,8 @@ def test_the_command_for_a_timeline_can_be_copied(tell: Tell, call_id: str) -> N
 
 
 def test_a_plain_word_is_not_quoted_for_a_shell() -> None:
-    assert shell_word("call-7") == "call-7"
-    assert shlex.split(shell_word("it's")) == ["it's"]
+    assert shell_quote("call-7") == "call-7"
+    assert shlex.split(shell_quote("it's")) == ["it's"]
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from epochfence.protocol.conventions.finishing import parse_finished_by
 from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
-from epochfence.stories.sentences import is_named, reason_of
+from epochfence.stories.sentences import format_group_reason, matches_tool_name
 
 _BATCH_SIZE = 2_000
 _MAX_UNHASHED_ID_CHARS = 60
@@ -71,7 +71,7 @@ class OutcomeFilter(NamedTuple):
 
     def matches(self, view: CallView) -> bool:
         return (
-            (self.tool is None or is_named(view.tool, self.tool))
+            (self.tool is None or matches_tool_name(view.tool, self.tool))
             and self.state in (None, view.state)
             and (view.is_unchecked or not self.unanswered)
             and (view.is_finished or not self.finished)
@@ -97,7 +97,7 @@ class CallIndex:
 
     def __init__(self) -> None:
         self._db = sqlite3.connect("", isolation_level=None)
-        self._db.create_function("is_named", 2, is_named, deterministic=True)
+        self._db.create_function("is_named", 2, matches_tool_name, deterministic=True)
         self._db.executescript(_SCHEMA)
         self._running: dict[str, CallView] = {}
         self._pending_views: dict[tuple[str, int], CallView] = {}
@@ -273,7 +273,7 @@ class CallIndex:
 
 def _to_columns(view: CallView) -> tuple[object, ...]:
     """Return the non-key columns of a row in `others`."""
-    columns = view.tool, view.state, reason_of(view), view.is_unchecked, view.is_finished, view.began_ms
+    columns = view.tool, view.state, format_group_reason(view), view.is_unchecked, view.is_finished, view.began_ms
     return *columns, is_undo(view.call_id), to_undo_id(view.call_id) if view.is_success else None, pickle.dumps(view)
 
 

@@ -19,7 +19,7 @@ from epochfence.log.kafka.extra_partitions import StrayRecords
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.stories.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, is_sender_fault, rejection_kind
+from epochfence.stories.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
 from epochfence.text.printable import printable
 from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, event_decoders, frame, undecodable_call_id
 from epochfence.wire.errors import DecodeError
@@ -119,7 +119,7 @@ def _fetch_events(source_log: Archive, partition: int, decisions: list[Decision]
         input_ref = decision.input
         event = events.get((input_ref.topic, input_ref.offset))
         yield RejectedInput(
-            rejection_kind(decision.reason, input_ref.topic, event), decision.call_id, input_ref, event, decision
+            classify_rejection(decision.reason, input_ref.topic, event), decision.call_id, input_ref, event, decision
         )
 
 
@@ -129,7 +129,7 @@ def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> It
         event = decode(record.key, record.value)
         call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
         input_ref = Input(topic, partition, record.offset, record.timestamp_ms, "")
-        yield RejectedInput(rejection_kind(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
+        yield RejectedInput(classify_rejection(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
 
 
 @dataclass
@@ -161,7 +161,7 @@ def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: Rejecte
     if kind not in groups and len(groups) >= MAX_KINDS:
         kind = kind.without_sender()
     if kind not in groups:
-        groups[kind] = RejectionGroup(kind, kind.fix(partition_count), rejected.input)
+        groups[kind] = RejectionGroup(kind, kind.describe_fix(partition_count), rejected.input)
     group = groups[kind]
     group.count += 1
     if rejected.input.timestamp_ms >= group.newest.timestamp_ms:

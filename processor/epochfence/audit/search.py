@@ -23,8 +23,8 @@ from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.stories import Story
-from epochfence.stories.bodies import arguments_in, as_text
-from epochfence.stories.sentences import function_name, is_named
+from epochfence.stories.bodies import decode_call_arguments, format_body
+from epochfence.stories.sentences import matches_tool_name, short_tool_name
 from epochfence.text.printable import printable
 from epochfence.wire.call_uuid import uuid_of
 from epochfence.wire.codec import event_decoders
@@ -177,7 +177,7 @@ def _get_searchable_fields(event: Event) -> list[bytes]:
         arguments = event.arguments or b""
         # Strip the MCP proxy's envelope, whose own ids would cause false matches.
         if b'"request":' in arguments:
-            arguments = as_text(arguments_in(arguments)).encode()
+            arguments = format_body(decode_call_arguments(arguments)).encode()
         return [*map(str.encode, (event.call_id, event.tool, event.idempotency_key, *labels)), arguments]
     if isinstance(event, Result | Compensation):
         return [event.payload or b"", *map(str.encode, parse_event_reason(event.event_id))]
@@ -199,12 +199,12 @@ def read_tool_names(log: Archive) -> set[str]:
 
 def require_known_tool(name: str, tools: Collection[str]) -> None:
     """Raise UsageError, suggesting similar names, unless `name` matches one of `tools`."""
-    if any(is_named(tool, name) for tool in tools):
+    if any(matches_tool_name(tool, name) for tool in tools):
         return
-    short_name = function_name(name).lower()
-    close_names = get_close_matches(short_name, {function_name(tool).lower() for tool in tools}, n=3)
+    short_name = short_tool_name(name).lower()
+    close_names = get_close_matches(short_name, {short_tool_name(tool).lower() for tool in tools}, n=3)
     similar_tools = [
-        tool for tool in sorted(tools) if function_name(tool).lower() in close_names or short_name in tool.lower()
+        tool for tool in sorted(tools) if short_tool_name(tool).lower() in close_names or short_name in tool.lower()
     ]
     suggestions = ", ".join(printable(tool) for tool in (similar_tools or sorted(tools))[:_MAX_SUGGESTIONS])
     hint = (

@@ -22,7 +22,7 @@ from epochfence.cli._print_stories import print_summaries
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story
-from epochfence.stories.sentences import counted
+from epochfence.stories.sentences import format_state_counts
 
 _FIND_HINT = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
@@ -132,4 +132,4 @@ def _report_totals(
         raise EpochfenceError(
             (no_match_message if time_window == ALL_TIME else f"{no_match_message} in this range") + hint
         )
-    notify(counted(Counter(summary.state for summary in summaries)))
+    notify(format_state_counts(Counter(summary.state for summary in summaries)))

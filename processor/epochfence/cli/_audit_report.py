@@ -24,7 +24,7 @@ from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption,
 from epochfence.cli._print_report import render_report
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories.commands import shell_word
+from epochfence.stories.commands import shell_quote
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 
@@ -97,7 +97,7 @@ def report(
         extra_fields = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
         printer.print_json(json.dumps(incident_report.to_json() | extra_fields, ensure_ascii=False).encode() + b"\n")
     else:
-        source_options = live_options if from_dir is None else f"--from {shell_word(str(from_dir))}"
+        source_options = live_options if from_dir is None else f"--from {shell_quote(str(from_dir))}"
         for warning in warnings:
             printer.print_text(no_wrap(warning))
         for part in render_report(incident_report, source_options, live_options, list_calls=calls):

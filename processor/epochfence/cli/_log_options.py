@@ -25,7 +25,7 @@ from epochfence.log.file.paths import is_file_address
 from epochfence.logger import configure_logs, configure_logs_later
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
-from epochfence.stories.sentences import is_named, shell_word
+from epochfence.stories.sentences import matches_tool_name, shell_quote
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
@@ -75,7 +75,7 @@ def format_current_options(bootstrap_servers: str | None, prefix: str | None) ->
         "--bootstrap-servers": bootstrap_servers,
         "--prefix": prefix,
     }
-    return " ".join(f"{name} {shell_word(value)}" for name, value in options.items() if value is not None)
+    return " ".join(f"{name} {shell_quote(value)}" for name, value in options.items() if value is not None)
 
 
 def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
@@ -89,7 +89,7 @@ def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -
     is_overridden = bootstrap_servers or prefix or any(map(os.environ.get, _LOG_LOCATION_VARIABLES))
     # The config may give a file log as a path relative to the working directory.
     needs_location = is_overridden or is_file_address(address)
-    config_option = f"--config {shell_word(str(config_path.absolute()))}"
+    config_option = f"--config {shell_quote(str(config_path.absolute()))}"
     if needs_location:
         return f"{config_option} {location_options}"
     return config_option
@@ -97,7 +97,7 @@ def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -
 
 def require_tool(name: str, known_tools: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
     """Raise UsageError with close matches unless the tool is in `known_tools` or appears in the log."""
-    if any(is_named(tool, name) for tool in known_tools):
+    if any(matches_tool_name(tool, name) for tool in known_tools):
         return
     with suppress(AccessError):
         known_tools = {*known_tools, *read_tool_names(open_live_log(bootstrap_servers, prefix))}

@@ -19,7 +19,7 @@ from epochfence.audit.time_ranges import format_duration
 from epochfence.cli._lines import MAX_LINE_WIDTH, STATE_STYLES, format_utc_time, get_output_width, no_wrap, truncate
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
-from epochfence.stories.commands import command
+from epochfence.stories.commands import format_command
 from epochfence.text.printable import printable
 
 _MAX_CALLS = 10
@@ -63,7 +63,7 @@ def render_report(
     if listed_calls:
         yield from ("", "timelines of the calls named here:")
     for call in listed_calls:
-        yield no_wrap(f"  {command('audit timeline', call.call_id, source_options)}")
+        yield no_wrap(f"  {format_command('audit timeline', call.call_id, source_options)}")
 
 
 def _render_unresolved_effects(sections: ReportSections) -> Iterator[ReportPart]:
@@ -102,7 +102,7 @@ def _render_cause_groups(groups: Sequence[Group], source_options: str) -> Iterat
             line.highlight_regex(f"^{group.state}", STATE_STYLES[group.state])
             yield line
         if group.state.is_open:
-            yield no_wrap(f"  {command('audit timeline', group.example, source_options)}")
+            yield no_wrap(f"  {format_command('audit timeline', group.example, source_options)}")
     if len(groups) > _MAX_ROWS:
         yield f"and {len(groups) - _MAX_ROWS:,} smaller groups (--json has all)"
     if groups:

@@ -11,8 +11,8 @@ from rich.text import Text
 from epochfence.audit.render.sections import FieldKind, iter_summary_fields
 from epochfence.cli._lines import STATE_STYLES, LinePrinter, format_utc_time, no_wrap, truncate
 from epochfence.stories import Story
-from epochfence.stories.bodies import as_text
-from epochfence.stories.commands import next_steps
+from epochfence.stories.bodies import format_body
+from epochfence.stories.commands import suggest_commands
 from epochfence.text.printable import printable
 
 _LABEL_WIDTH = 13
@@ -47,13 +47,13 @@ def render_fields(summary: Story, *, show_conversation: bool = True, detailed: b
     """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     max_width = _DETAILED_BODY_WIDTH if detailed else _BRIEF_BODY_WIDTH
     for name, value, kind in iter_summary_fields(summary, whole=detailed, conversation=show_conversation):
-        text = truncate(as_text(value)[: max_width + 1], max_width) if kind is FieldKind.BODY else value
+        text = truncate(format_body(value)[: max_width + 1], max_width) if kind is FieldKind.BODY else value
         if text:
             yield _render_field(name, text)
 
 
 def render_suggested_commands(summary: Story) -> Iterator[Text]:
-    for suggestion in next_steps(summary):
+    for suggestion in suggest_commands(summary):
         yield Text(f"  {suggestion.when}:")
         yield no_wrap(f"    {suggestion.command}")
 

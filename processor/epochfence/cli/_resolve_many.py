@@ -35,9 +35,9 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
 from epochfence.stories import State, Story, state_after
-from epochfence.stories.causes import cause_text
-from epochfence.stories.closings import describe_closing
-from epochfence.stories.commands import shell_word, tool_option
+from epochfence.stories.causes import describe_escalation
+from epochfence.stories.closings import describe_resolution
+from epochfence.stories.commands import format_tool_option, shell_quote
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 
@@ -136,7 +136,7 @@ async def _apply_resolution(
 def _describe_outcome(decision: Decision) -> str:
     state = state_after(decision)
     if state in (State.UNDONE, State.KEPT):
-        return describe_closing(decision)
+        return describe_resolution(decision)
     outcome = "still being undone" if state is State.BEING_UNDONE else str(state or "not resolved")
     error = Story.of(decision.call_id, [decision]).undo_error
     return f"{outcome}. The undo failed: {error}" if error else outcome
@@ -238,8 +238,8 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
     }
     parts = [
         "epochfence resolve",
-        "" if call_filter.tool is None else tool_option(call_filter.tool),
-        *(f"{name} {shell_word(str(value))}" for name, value in values.items() if value is not None),
+        "" if call_filter.tool is None else format_tool_option(call_filter.tool),
+        *(f"{name} {shell_quote(str(value))}" for name, value in values.items() if value is not None),
         format_current_options(request.bootstrap_servers, request.prefix),
         _RESOLUTION_FLAGS[request.resolution],
     ]
@@ -286,8 +286,8 @@ def _print_calls(
     if len(calls) > _MAX_SHOWN_ROWS:
         printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
     for group in group_escalated([call.summary for call in calls])[:_MAX_SHOWN_ROWS]:
-        options = f"{tool_option(group.tool)} --cause {group.key}"
-        printer.print_text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
+        options = f"{format_tool_option(group.tool)} --cause {group.key}"
+        printer.print_text(printable(f"{group.calls:,} with {options}, such as: {describe_escalation(group.oldest)}"))
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
         printer.print_text(format_manual_undo_advice(flagged))

@@ -32,7 +32,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.settings import load_settings
 from epochfence.stories import state_after
-from epochfence.stories.sentences import describe_orphan, is_named
+from epochfence.stories.sentences import describe_orphan, matches_tool_name
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 
@@ -170,7 +170,7 @@ def _filter_by_tool(stream: Iterable[CommittedDecision], tool: str | None) -> It
     for committed in stream:
         # Release 0.1.0 stored the tool name only in the dispatch.
         dispatch = committed.decision.dispatch
-        if tool is None or is_named(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
+        if tool is None or matches_tool_name(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
             yield committed
 
 

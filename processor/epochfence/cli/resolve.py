@@ -39,7 +39,7 @@ from epochfence.operations.call_selection import CallFilter
 from epochfence.operations.resolving import ResolveAction, Resolver, describe_conflict, get_user_name
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
-from epochfence.stories.commands import command
+from epochfence.stories.commands import format_command
 from epochfence.text.input import read_file
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
@@ -217,7 +217,7 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
 def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: str) -> None:
     notify(
         "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
-        f"`{command('audit timeline', call_id, options)}` shows how it ends"
+        f"`{format_command('audit timeline', call_id, options)}` shows how it ends"
     )
     # Only a warning, because an undo may have been added to the tool since.
     for name in tools_without_undo:

@@ -31,7 +31,7 @@ from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.sentences import command
+from epochfence.stories.sentences import format_command
 from epochfence.text.printable import printable
 
 _RESPONSE_TIMEOUT_MS = 30_000
@@ -138,10 +138,10 @@ async def _run_rollback(
 def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
     if stuck.reason == NO_PROCESS:
         return "Start the agent or proxy if it does not run"
-    hint = f"`{command('audit timeline', stuck.call_id, options)}` shows how the next undo stands"
+    hint = f"`{format_command('audit timeline', stuck.call_id, options)}` shows how the next undo stands"
     if stuck.state != ESCALATED:
         return hint
-    return f"{hint}. `{command('resolve', stuck.call_id, options)}` tries it again, or closes it with --done or --keep"
+    return f"{hint}. `{format_command('resolve', stuck.call_id, options)}` tries it again, or closes it with --done or --keep"
 
 
 def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -> UndoStatusLine:

@@ -30,7 +30,7 @@ from epochfence.logger import Log
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories import Story
-from epochfence.stories.commands import command
+from epochfence.stories.commands import format_command
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoffs
 
@@ -192,7 +192,7 @@ class AlertNotifier:
         """Log new alerts and start delivering them. Call this only once the reader has caught up."""
         self._has_caught_up = True
         for call_id, tool in self._unlogged.items():
-            audit_command = command("audit timeline", call_id, log_options(self._connection))
+            audit_command = format_command("audit timeline", call_id, log_options(self._connection))
             log.error("a call needs a person", tool=tool, call_id=call_id, see=audit_command)
         self._unlogged.clear()
         if self._unattempted:

@@ -43,7 +43,7 @@ from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
-from epochfence.stories.sentences import command
+from epochfence.stories.sentences import format_command
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import callback_threads, in_thread
@@ -472,7 +472,7 @@ class Compensator(DispatchLoop):
         if key in self._logged_failing_keys:
             return
         self._logged_failing_keys[key] = None
-        audit_command = command("audit timeline", run.call_id, log_options(self._connection))
+        audit_command = format_command("audit timeline", run.call_id, log_options(self._connection))
         log.error(
             "an undo keeps failing",
             tool=run.tool,

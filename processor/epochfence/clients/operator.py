@@ -31,8 +31,8 @@ from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.closings import describe_closing
-from epochfence.stories.sentences import is_named
+from epochfence.stories.closings import describe_resolution
+from epochfence.stories.sentences import matches_tool_name
 from epochfence.system.asyncio_compat import timeout
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
@@ -124,7 +124,7 @@ class Operator:
         def matches(record: CallRecord) -> bool:
             nonlocal has_exact_name
             has_exact_name = has_exact_name or record.tool == tool  # a settled call counts too
-            if tool is not None and not is_named(record.tool, tool):
+            if tool is not None and not matches_tool_name(record.tool, tool):
                 return False
             waiting_since_ms = _waiting_since_ms(record)
             if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
@@ -275,7 +275,7 @@ class Operator:
         with suppress(ClusterError):
             transition = await find_last_transition(self._connection, later)
             if transition is not None and transition.outcome is Outcome.OK:
-                return describe_closing(transition)
+                return describe_resolution(transition)
         return ""
 
     def _format_reason(self, reason_code: str, note: str) -> str:

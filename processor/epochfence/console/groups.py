@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.audit.outcome_counts import Group
 from epochfence.stories import State, Story
-from epochfence.stories.causes import cause_key, narrow_cause_key, without_ids
+from epochfence.stories.causes import cause_key, mask_ids, narrow_cause_key
 
 _MAX_WORDINGS = 8
 """More variants than this suggest that the messages embed names or ids, so the cause is not split."""
@@ -52,7 +52,7 @@ def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
     for group in groups:
         if group.state is State.NEEDS_A_PERSON:
             continue
-        reason = without_ids(group.reason)
+        reason = mask_ids(group.reason)
         key = group.tool, group.state, reason
         existing = merged.get(key)
         merged[key] = (

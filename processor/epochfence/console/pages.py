@@ -24,8 +24,8 @@ from epochfence.console.paging import PAGE_SIZE, Page, parse_page_number
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story
 from epochfence.stories.causes import has_cause
-from epochfence.stories.commands import Advice, cause_command
-from epochfence.stories.sentences import counted
+from epochfence.stories.commands import SuggestedCommand, format_resolve_by_cause
+from epochfence.stories.sentences import format_state_counts
 from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]
@@ -67,7 +67,7 @@ class PageRenderer:
             served=True,
             view=snapshot,
             most_lines=_DASHBOARD_MAX_ROWS,
-            group_command=partial(cause_command, log_options=self._log_options),
+            group_command=partial(format_resolve_by_cause, log_options=self._log_options),
             now_ms=now_ms,
             window_ms=self._follower.window_ms,
             since_ms=_floor_to_minute(since_ms),
@@ -89,7 +89,9 @@ class PageRenderer:
             notes.append(f"{snapshot.trouble}. This page may be out of date.")
         commands = []
         if summaries and tool is not None and cause is not None:
-            commands = [Advice("The dry run for these calls", cause_command(tool, cause, self._log_options))]
+            commands = [
+                SuggestedCommand("The dry run for these calls", format_resolve_by_cause(tool, cause, self._log_options))
+            ]
         heading = ": ".join(filter(None, ("Calls that need a person", tool, cause)))
         return self._render(
             heading, summaries[page.rows], notes, page=page, query=query, steps=commands, now_ms=wall_clock_ms()
@@ -135,7 +137,7 @@ class PageRenderer:
 
     def _render_call_list(self, heading: str, summaries: Sequence[Story], query: Query, **context: Any) -> str:
         """Render calls with their counts by state: in full if there are few, else as paginated rows."""
-        notes = [f"{counted(Counter(summary.state for summary in summaries))}."]
+        notes = [f"{format_state_counts(Counter(summary.state for summary in summaries))}."]
         if len(summaries) > _MAX_EXPANDED_CALLS:
             page = Page.nearest(parse_page_number(query), len(summaries))
             return self._render(heading, summaries[page.rows], notes, page=page, query=query, **context)

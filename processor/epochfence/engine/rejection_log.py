@@ -47,7 +47,7 @@ class RejectionLog:
                 topic=kind.topic,
                 sender=kind.sender or "not known",
                 records=count,
-                fix=kind.fix(self._partition_count),
+                fix=kind.describe_fix(self._partition_count),
                 see="epochfence audit rejected",
             )
             self._pending_counts[kind] = 0

@@ -45,7 +45,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead
 from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.stories.rejections import RejectionKind, count_rejections, is_sender_fault, rejection_kind
+from epochfence.stories.rejections import RejectionKind, classify_rejection, count_rejections, is_sender_fault
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,
@@ -271,7 +271,7 @@ class PartitionTask:
         if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
             self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
-            count_rejections(self._rejection_counts, rejection_kind(decision.reason, source.topic, event))
+            count_rejections(self._rejection_counts, classify_rejection(decision.reason, source.topic, event))
         if resolution := classify_doubt_resolution(decision):
             self._doubt_resolutions.append(resolution)
         if decision.verdict is Verdict.ESCALATE:

@@ -7,7 +7,7 @@ from epochfence.log.file.paths import default_log_path, is_file_address, resolve
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Log
 from epochfence.settings import Settings
-from epochfence.stories.sentences import shell_word
+from epochfence.stories.sentences import shell_quote
 
 log = Log()
 
@@ -92,8 +92,8 @@ def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:
 
 def format_log_options(settings: Settings, address: str) -> str:
     """Return the command-line options that select this log."""
-    address_option = f"{'--log' if is_file_address(address) else '--bootstrap-servers'} {shell_word(address)}"
+    address_option = f"{'--log' if is_file_address(address) else '--bootstrap-servers'} {shell_quote(address)}"
     has_default_prefix = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
     if has_default_prefix:
         return address_option
-    return f"{address_option} --prefix {shell_word(settings.topic_prefix)}"
+    return f"{address_option} --prefix {shell_quote(settings.topic_prefix)}"

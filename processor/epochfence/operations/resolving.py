@@ -20,7 +20,7 @@ from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome, Verdict
-from epochfence.stories.closings import describe_closing
+from epochfence.stories.closings import describe_resolution
 
 _MAX_TOOLS_SHOWN = 8
 _CLOSE_BATCH_SIZE = 100
@@ -76,7 +76,7 @@ def get_user_name() -> str:
 def describe_conflict(decision: Decision) -> str:
     """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
     if decision.outcome is Outcome.OK and decision.verdict is not Verdict.REJECT and not decision.unsettled:
-        return f"call {decision.call_id!r} was closed meanwhile: it was {describe_closing(decision)}"
+        return f"call {decision.call_id!r} was closed meanwhile: it was {describe_resolution(decision)}"
     if decision.orphaned_effect:
         effect = "a late effect" if decision.outcome is Outcome.SUCCESS else "an error with a possible effect"
         return f"call {decision.call_id!r} is not closed: its tool has just reported {effect}. Check the backend again"

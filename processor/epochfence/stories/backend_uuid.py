@@ -9,25 +9,25 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_eff
 from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kind, is_undo
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import is_proxied
-from epochfence.stories.sentences import function_name
+from epochfence.stories.sentences import short_tool_name
 from epochfence.wire.call_uuid import uuid_of
 
 
-def backend_uuid(story: CallView) -> str | None:
+def get_backend_uuid(view: CallView) -> str | None:
     """Return the tool's UUID, or None. A call that rolls back another returns the original call's UUID."""
     # The MCP proxy forwards requests unchanged, so its backends never see the UUID.
-    if not story.idempotency_key or is_proxied(story):
+    if not view.idempotency_key or is_proxied(view):
         return None
-    if is_undo(story.call_id):
-        has_own_key = story.idempotency_key == f"{story.call_id}@{story.incarnation}"
-        if has_own_key or function_name(story.tool) == TRANSACTION:
+    if is_undo(view.call_id):
+        has_default_key = view.idempotency_key == f"{view.call_id}@{view.incarnation}"
+        if has_default_key or short_tool_name(view.tool) == TRANSACTION:
             return None
-    elif get_block_kind(story.call_id, story.tool) is not None or _never_started(story):
+    elif get_block_kind(view.call_id, view.tool) is not None or _never_started(view):
         return None
-    return uuid_of(story.idempotency_key)
+    return uuid_of(view.idempotency_key)
 
 
-def _never_started(story: CallView) -> bool:
-    if story.tool_outcome is not Outcome.FAILURE:
+def _never_started(view: CallView) -> bool:
+    if view.tool_outcome is not Outcome.FAILURE:
         return False
-    return parse_no_effect_reason(story.answer).kind in (NoEffectKind.NOT_STARTED, NoEffectKind.DUPLICATE)
+    return parse_no_effect_reason(view.answer).kind in (NoEffectKind.NOT_STARTED, NoEffectKind.DUPLICATE)

@@ -10,11 +10,11 @@ from typing import Any
 
 from epochfence.call_view import CallView
 
-_OF_A_FENCE = frozenset({"@types", "@unlogged", "@object", "@asked"})
-_OF_THE_PROXY = frozenset({"arguments", "by", "request"})
+_FENCE_METADATA_KEYS = frozenset({"@types", "@unlogged", "@object", "@asked"})
+_PROXY_ENVELOPE_KEYS = frozenset({"arguments", "by", "request"})
 
 
-def value_of(body: bytes | None) -> Any:
+def decode_body(body: bytes | None) -> Any:
     """Decode a body as JSON, falling back to text and then to `{"base64": …}`."""
     if body is None:
         return None
@@ -30,41 +30,41 @@ def value_of(body: bytes | None) -> Any:
     return value
 
 
-def as_text(value: Any, indent: int | None = None) -> str:
+def format_body(value: Any, indent: int | None = None) -> str:
     if isinstance(value, str):
         return value
     return json.dumps(value, ensure_ascii=False, indent=indent)
 
 
-def arguments_of(story: CallView) -> Any:
-    return arguments_in(story.arguments)
+def get_call_arguments(view: CallView) -> Any:
+    return decode_call_arguments(view.arguments)
 
 
-def arguments_in(body: bytes | None) -> Any:
+def decode_call_arguments(body: bytes | None) -> Any:
     """Decode a ToolCall's arguments and strip fence or proxy metadata."""
-    value = value_of(body)
-    if _is_of_the_proxy(value):
+    value = decode_body(body)
+    if _is_proxy_envelope(value):
         return value["arguments"]
     if not isinstance(value, dict):
         return value
-    return {name: argument for name, argument in value.items() if name not in _OF_A_FENCE}
+    return {name: argument for name, argument in value.items() if name not in _FENCE_METADATA_KEYS}
 
 
-def is_proxied(story: CallView) -> bool:
+def is_proxied(view: CallView) -> bool:
     """Return whether the MCP proxy made the call, which only the format of its arguments reveals."""
-    return _is_of_the_proxy(value_of(story.arguments))
+    return _is_proxy_envelope(decode_body(view.arguments))
 
 
-def _is_of_the_proxy(arguments: Any) -> bool:
-    return isinstance(arguments, dict) and arguments.keys() >= _OF_THE_PROXY
+def _is_proxy_envelope(arguments: Any) -> bool:
+    return isinstance(arguments, dict) and arguments.keys() >= _PROXY_ENVELOPE_KEYS
 
 
-def answer_of(story: CallView) -> Any:
+def get_call_result(view: CallView) -> Any:
     """Decode the result, unwrapping a fence's `{"returned": …}` or an MCP tool result."""
-    value = value_of(story.answer)
+    value = decode_body(view.answer)
     if not isinstance(value, dict):
         return value
-    if not is_proxied(story):
+    if not is_proxied(view):
         return value.get("returned", value)
     match value:
         case {"structuredContent": dict(answer)} | {"content": [{"type": "text", "text": str(answer)}]}:

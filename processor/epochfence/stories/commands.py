@@ -9,52 +9,64 @@ from typing import NamedTuple
 from epochfence.call_view import CallView, State
 
 
-class Advice(NamedTuple):
+class SuggestedCommand(NamedTuple):
     """A command line, and a description of when to use it."""
 
     when: str
     command: str
 
 
-def next_steps(story: CallView) -> list[Advice]:
+def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     """Return the operator's options, or an empty list unless the call is escalated."""
-    if story.state is not State.NEEDS_A_PERSON:
+    if view.state is not State.NEEDS_A_PERSON:
         return []
-    call_id = story.undo_call_id or story.call_id
-    log = story.log_options
-    if story.is_only_flagged:
-        return [Advice("Undo it by hand; its key is in the timeline", command("audit timeline", call_id, log))]
-    steps = []
-    if story.can_be_undone:
-        steps.append(Advice("When the undo can work again", command("resolve", call_id, log)))
-    steps.append(Advice("If there is no effect, or you have undone it", command("resolve", call_id, "--done", log)))
-    steps.append(Advice("If the effect stays", command("resolve", call_id, "--keep --note 'WHY'", log)))
-    return steps
+    call_id = view.undo_call_id or view.call_id
+    log_options = view.log_options
+    if view.is_only_flagged:
+        return [
+            SuggestedCommand(
+                "Undo it by hand; its key is in the timeline", format_command("audit timeline", call_id, log_options)
+            )
+        ]
+    suggestions = []
+    if view.can_be_undone:
+        suggestions.append(
+            SuggestedCommand("When the undo can work again", format_command("resolve", call_id, log_options))
+        )
+    suggestions.append(
+        SuggestedCommand(
+            "If there is no effect, or you have undone it", format_command("resolve", call_id, "--done", log_options)
+        )
+    )
+    suggestions.append(
+        SuggestedCommand("If the effect stays", format_command("resolve", call_id, "--keep --note 'WHY'", log_options))
+    )
+    return suggestions
 
 
-def first_command(story: CallView) -> str | None:
-    return next((step.command for step in next_steps(story)), None)
+def first_command(view: CallView) -> str | None:
+    return next((suggestion.command for suggestion in suggest_commands(view)), None)
 
 
-def cause_command(tool: str, cause_key: str, log_options: str) -> str:
+def format_resolve_by_cause(tool: str, cause_key: str, log_options: str) -> str:
     """Return a dry-run `resolve` command for the escalated calls with this tool and cause."""
-    return f"epochfence resolve {tool_option(tool)} --cause {shell_word(cause_key)} {log_options}".rstrip()
+    return f"epochfence resolve {format_tool_option(tool)} --cause {shell_quote(cause_key)} {log_options}".rstrip()
 
 
-def command(verb: str, word: str, *options: str) -> str:
+def format_command(subcommand: str, argument: str, *options: str) -> str:
     """Build a command line. `argument` is quoted, and follows `--` if it looks like an option."""
-    rest = [*options, "--", shell_word(word)] if word.startswith("-") else [shell_word(word), *options]
-    return " ".join(filter(None, ("epochfence", verb, *rest)))
+    args = [*options, "--", shell_quote(argument)] if argument.startswith("-") else [shell_quote(argument), *options]
+    return " ".join(filter(None, ("epochfence", subcommand, *args)))
 
 
-def tool_option(tool: str) -> str:
+def format_tool_option(tool: str) -> str:
     """Format `--tool`, using `=` if the name starts with a hyphen."""
     if tool.startswith("-"):
-        return shell_word(f"--tool={tool}")
-    return f"--tool {shell_word(tool)}"
+        return shell_quote(f"--tool={tool}")
+    return f"--tool {shell_quote(tool)}"
 
 
-def shell_word(text: str) -> str:
+def shell_quote(text: str) -> str:
     """Quote a shell argument, using bash's `$'...'` escapes for control characters."""
     if text.isprintable():
         return shlex.quote(text)

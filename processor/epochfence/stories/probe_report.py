@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from epochfence.text.printable import printable
 
-_WIDTH = 110
+_LINE_WIDTH = 110
 
 
 class ProbeCheck(StrEnum):
@@ -44,10 +44,10 @@ class ProbeFinding:
     fix: str = ""
 
     def __str__(self) -> str:
-        lines = [_wrapped("FAILED ", f"{self.check}: {self.problem}")]
-        lines += [_wrapped(f"  {number:2}. ", step) for number, step in enumerate(self.steps, start=1)]
+        lines = [_wrap_with_label("FAILED ", f"{self.check}: {self.problem}")]
+        lines += [_wrap_with_label(f"  {number:2}. ", step) for number, step in enumerate(self.steps, start=1)]
         details = {"expected:": self.expected, "observed:": self.observed, "usual fix:": self.fix}
-        lines += [_wrapped(f"  {label:11}", text) for label, text in details.items() if text]
+        lines += [_wrap_with_label(f"  {label:11}", text) for label, text in details.items() if text]
         return "\n".join(lines)
 
 
@@ -100,15 +100,15 @@ class ProbeResults:
         headline = f"probe of {printable(self.tool)}: {counts}"
         problems = [str(finding) for finding in self.findings]
         if self.incomplete:
-            problems.append(_wrapped("INCOMPLETE ", f"the undo is not fully checked: {self.incomplete}"))
-        return "\n\n".join([headline, *problems, "\n".join(self._summary())])
+            problems.append(_wrap_with_label("INCOMPLETE ", f"the undo is not fully checked: {self.incomplete}"))
+        return "\n\n".join([headline, *problems, "\n".join(self._format_summary())])
 
-    def _summary(self) -> list[str]:
+    def _format_summary(self) -> list[str]:
         rows = []
         if self.passed:
             rows.append(("passed:", ", ".join(check for check in ProbeCheck if check in self.passed)))
         for reason in dict.fromkeys(self.skipped.values()):
-            checks = ", ".join(check for check, why in self.skipped.items() if why == reason)
+            checks = ", ".join(check for check, skip_reason in self.skipped.items() if skip_reason == reason)
             rows.append(("not run:", f"{checks} ({reason})"))
         if self.lags_s:
             lags = ", ".join(f"{reader} {lag_s:.2f} s" for reader, lag_s in self.lags_s.items())
@@ -118,7 +118,7 @@ class ProbeResults:
         rows += [("note:", note) for note in self.notes]
         rows.append(("real writes:", f"{self.calls} by the tool, {self.undos} by its undo"))
         rows.append(("left behind:", self.left_behind))
-        return [_wrapped(f"{label:13}", text) for label, text in rows]
+        return [_wrap_with_label(f"{label:13}", text) for label, text in rows]
 
 
 class ProbeReport(str):
@@ -155,9 +155,14 @@ class ProbeReport(str):
         return f"<{self.splitlines()[0]}>"
 
 
-def _wrapped(label: str, text: str) -> str:
+def _wrap_with_label(label: str, text: str) -> str:
     line = printable(" ".join(text.splitlines()))
     indent = " " * len(label)
     return textwrap.fill(
-        line, _WIDTH, initial_indent=label, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        line,
+        _LINE_WIDTH,
+        initial_indent=label,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
     )

@@ -16,9 +16,9 @@ EXTRA_PARTITION: Final = "EXTRA_PARTITION"
 """A pseudo-reason for records beyond the log's fixed partition count, which never get a decision."""
 MAX_KINDS: Final = 100
 """Caps cardinality, since sender names are arbitrary. Further kinds are counted without the sender."""
-_NAME_CHARACTERS: Final = 100
+_MAX_SENDER_LENGTH: Final = 100
 
-_FIXES: Final[dict[str, str]] = {
+_FIX_BY_REASON: Final[dict[str, str]] = {
     Reason.MISROUTED: (
         "use the call_id as the key, and send to partition murmur2(key) % {count}. librdkafka needs "
         "partitioner=murmur2_random, and an explicit partition if the topic has more than {count}"
@@ -45,13 +45,13 @@ _FIXES: Final[dict[str, str]] = {
     Reason.WRONG_SPEAKER: "answer a CALL dispatch in `results`, and a COMPENSATE dispatch in `compensations`",
     Reason.UNKNOWN_CALL: "check the call_id and the sender's topic_prefix. For a very late answer, raise retention_ms",
 }
-SENDER_FAULTS: Final = tuple(reason for reason in Reason if reason in _FIXES)
+SENDER_FAULTS: Final = tuple(reason for reason in Reason if reason in _FIX_BY_REASON)
 
 
 def is_sender_fault(decision: Decision) -> bool:
     """Return whether the decision rejects an event that a correctly configured sender would not have sent."""
     reason = decision.reason
-    if reason not in _FIXES:
+    if reason not in _FIX_BY_REASON:
         return False
     # State queries and resent compensations may legitimately refer to an expired call.
     if reason is Reason.UNKNOWN_CALL:
@@ -71,21 +71,21 @@ class RejectionKind(NamedTuple):
     topic: str
     sender: str
 
-    def fix(self, partition_count: int) -> str:
-        return _FIXES[self.reason].format(count=partition_count)
+    def describe_fix(self, partition_count: int) -> str:
+        return _FIX_BY_REASON[self.reason].format(count=partition_count)
 
     def without_sender(self) -> "RejectionKind":
         return self._replace(sender="")
 
 
-def rejection_kind(reason: str, topic: str, event: Event | None) -> RejectionKind:
+def classify_rejection(reason: str, topic: str, event: Event | None) -> RejectionKind:
     """Build the grouping key for a rejection. `event` is None if it could not be decoded."""
-    sender = "" if event is None else printable(event.source[:_NAME_CHARACTERS])
+    sender = "" if event is None else printable(event.source[:_MAX_SENDER_LENGTH])
     return RejectionKind(str(reason), topic, sender)
 
 
-def count_rejections(counts: dict[RejectionKind, int], kind: RejectionKind, more: int = 1) -> None:
+def count_rejections(counts: dict[RejectionKind, int], kind: RejectionKind, increment: int = 1) -> None:
     """Increment a count, dropping the sender from new keys once MAX_KINDS is reached."""
     if kind not in counts and len(counts) >= MAX_KINDS:
         kind = kind.without_sender()
-    counts[kind] = counts.get(kind, 0) + more
+    counts[kind] = counts.get(kind, 0) + increment

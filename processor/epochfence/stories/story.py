@@ -9,8 +9,8 @@ from typing import Any
 
 from epochfence.call_view import CallView
 from epochfence.stories import sentences
-from epochfence.stories.backend_uuid import backend_uuid
-from epochfence.stories.bodies import answer_of, arguments_of
+from epochfence.stories.backend_uuid import get_backend_uuid
+from epochfence.stories.bodies import get_call_arguments, get_call_result
 from epochfence.stories.commands import first_command
 
 
@@ -23,17 +23,17 @@ class Story(CallView):
     @property
     def headline(self) -> str:
         """The state in a few words. It says whether a fence or an operator has kept the call."""
-        return sentences.headline_of(self)
+        return sentences.format_headline(self)
 
     @property
     def sentence(self) -> str:
         """The full summary in a few sentences. It may include one argument, such as an order number."""
-        return sentences.story_of(self)
+        return sentences.format_call_summary(self)
 
     @property
     def cause(self) -> str:
         """Why the call is in its state, without any arguments."""
-        return sentences.cause_of(self)
+        return sentences.format_cause(self)
 
     @property
     def command(self) -> str | None:
@@ -43,7 +43,7 @@ class Story(CallView):
     @property
     def uuid(self) -> str | None:
         """The `this_call().uuid` of the call's tool, or None if no tool got one."""
-        return backend_uuid(self)
+        return get_backend_uuid(self)
 
     @property
     def dedup_key(self) -> str:
@@ -52,43 +52,43 @@ class Story(CallView):
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
         """Return a flat dict. `bodies` adds the arguments, result, sentence, idempotency key and UUID."""
-        return as_json(self, bodies=bodies)
+        return summary_to_json(self, bodies=bodies)
 
     def __str__(self) -> str:
-        return sentences.notice_of(self)
+        return sentences.format_alert(self)
 
 
-def as_json(story: CallView, *, bodies: bool) -> dict[str, Any]:
+def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
     """Return the summary as a flat dict. docs/reference/audit-formats.md lists the fields."""
-    flat = {
-        "call_id": story.call_id,
-        "incarnation": story.incarnation,
-        "tool": story.tool,
-        "outcome": str(story.state),
-        "conversation": story.conversation,
-        "outer": story.outer,
-        "labels": story.labels,
-        "cause": sentences.cause_of(story),
-        "command": first_command(story),
-        "opened_at_ms": story.opened_at_ms,
-        "changed_at_ms": story.changed_at_ms,
-        "answered_at_ms": story.answered_at_ms,
-        "answered": story.is_answered,
-        "given_up_by": story.given_up_by,
-        "tool_error": story.tool_error,
-        "undo_failures": story.undo_failures,
-        "undo_error": story.undo_error,
-        "undo_call_id": story.undo_call_id,
-        "resolved_by": story.resolved_by,
-        "note": story.note,
-        "kept_by": None if story.kept_by is None else str(story.kept_by),
-        "finished_by": None if story.finished_by is None else str(story.finished_by),
+    fields = {
+        "call_id": view.call_id,
+        "incarnation": view.incarnation,
+        "tool": view.tool,
+        "outcome": str(view.state),
+        "conversation": view.conversation,
+        "outer": view.outer,
+        "labels": view.labels,
+        "cause": sentences.format_cause(view),
+        "command": first_command(view),
+        "opened_at_ms": view.opened_at_ms,
+        "changed_at_ms": view.changed_at_ms,
+        "answered_at_ms": view.answered_at_ms,
+        "answered": view.is_answered,
+        "given_up_by": view.given_up_by,
+        "tool_error": view.tool_error,
+        "undo_failures": view.undo_failures,
+        "undo_error": view.undo_error,
+        "undo_call_id": view.undo_call_id,
+        "resolved_by": view.resolved_by,
+        "note": view.note,
+        "kept_by": None if view.kept_by is None else str(view.kept_by),
+        "finished_by": None if view.finished_by is None else str(view.finished_by),
     }
     if not bodies:
-        return flat
-    more = {
-        "sentence": sentences.story_of(story),
-        "idempotency_key": story.idempotency_key,
-        "uuid": backend_uuid(story),
+        return fields
+    sensitive_fields = {
+        "sentence": sentences.format_call_summary(view),
+        "idempotency_key": view.idempotency_key,
+        "uuid": get_backend_uuid(view),
     }
-    return flat | more | {"arguments": arguments_of(story), "answer": answer_of(story)}
+    return fields | sensitive_fields | {"arguments": get_call_arguments(view), "answer": get_call_result(view)}

@@ -13,9 +13,9 @@ from epochfence.protocol.conventions import remarks
 from epochfence.protocol.conventions.relations import get_conversation, get_parent_id, get_undo_target, to_undo_id
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, state_of_record
-from epochfence.stories.bodies import value_of
-from epochfence.stories.commands import command, next_steps
-from epochfence.stories.sentences import reason_of
+from epochfence.stories.bodies import decode_body
+from epochfence.stories.commands import format_command, suggest_commands
+from epochfence.stories.sentences import format_group_reason
 from epochfence.text.secret_masking import without_credentials
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
@@ -89,7 +89,7 @@ def test_an_alarm_and_the_short_json_have_no_argument():
 
 def test_a_tool_without_an_undo_is_not_advised_to_be_undone_again():
     story = story_of(call(max_epochs=2), timeout(1), NO_UNDO)
-    assert [step.command for step in next_steps(story)] == [
+    assert [step.command for step in suggest_commands(story)] == [
         "epochfence resolve 7 --done",
         "epochfence resolve 7 --keep --note 'WHY'",
     ]
@@ -109,7 +109,7 @@ def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
     error = result(1, Outcome.UNKNOWN, event_id=remarks.build_event_id("error: OSError", CHANCE, "reset"))
     story = story_of(call(), error, compensation(2))
     assert story.sentence.endswith("OSError: reset. It is undone, but the tool never said whether it had an effect.")
-    assert "never answered" not in reason_of(story)
+    assert "never answered" not in format_group_reason(story)
 
 
 def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
@@ -120,13 +120,14 @@ def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
     assert story_of(*silent, by_hand).sentence.endswith("Operator ada recorded that no effect stands.")
     assert story_of(*late, by_hand).sentence.endswith("Operator ada recorded that the effect is gone.")
     assert (
-        reason_of(story_of(*late, kept(2))) == "timed out, then succeeded; the tool has no undo; closed by an operator"
+        format_group_reason(story_of(*late, kept(2)))
+        == "timed out, then succeeded; the tool has no undo; closed by an operator"
     )
 
 
 def test_calls_that_wait_for_a_person_are_grouped_by_their_late_answers():
     late = [[], [result(1)], [REFUSED]]
-    assert [reason_of(story_of(call(max_epochs=2), timeout(1), NO_UNDO, *answer)) for answer in late] == [
+    assert [format_group_reason(story_of(call(max_epochs=2), timeout(1), NO_UNDO, *answer)) for answer in late] == [
         "timed out; the tool has no undo",
         "timed out, then succeeded; the tool has no undo",
         "timed out, then failed without an effect; the tool has no undo",
@@ -237,7 +238,7 @@ def test_a_password_in_a_connection_string_or_a_printed_value_is_hidden(text):
 
 @pytest.mark.parametrize("call_id", ["a b", "$(true)`x`'\"", "--apply", "a\nb\u202e'!"])
 def test_a_command_gives_the_shell_the_id_as_one_word(call_id):
-    line = command("resolve", call_id, "--done")
+    line = format_command("resolve", call_id, "--done")
     assert line.isprintable()
     script = f"epochfence() {{ printf '%s\\0' \"$@\"; }}; {line}"
     words = subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout.decode().split("\0")[:-1]
@@ -246,7 +247,7 @@ def test_a_command_gives_the_shell_the_id_as_one_word(call_id):
 
 @pytest.mark.parametrize("body", [b"\xff", b"NaN", b'"\\ud800"', b"[" * 100_000, b""])
 def test_every_body_has_a_json_form(body):
-    json.dumps(value_of(body), ensure_ascii=False, allow_nan=False).encode()
+    json.dumps(decode_body(body), ensure_ascii=False, allow_nan=False).encode()
 
 
 def test_an_unknown_outcome_names_the_known_ones():

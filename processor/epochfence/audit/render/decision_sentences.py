@@ -13,8 +13,8 @@ from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.commands import Advice, tool_option
-from epochfence.stories.sentences import describe_orphan, function_name
+from epochfence.stories.commands import SuggestedCommand, format_tool_option
+from epochfence.stories.sentences import describe_orphan, short_tool_name
 
 
 def escape_unprintable(text: str) -> str:
@@ -184,21 +184,23 @@ def format_outstanding_effects(count_by_tool: Mapping[str | None, int]) -> str:
 
 def suggest_commands(
     count_by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = ""
-) -> list[Advice]:
+) -> list[SuggestedCommand]:
     """Suggest a command for each of the tools with the most affected calls."""
     steps = []
     for tool in sorted(filter(None, count_by_tool), key=lambda tool: (-count_by_tool[tool], tool))[:_MAX_NAMES_SHOWN]:
-        tool_flag = tool_option(tool)
+        tool_flag = format_tool_option(tool)
         log_flags = f" {log_options}".rstrip()
         list_command = f"epochfence audit find --outcome needs-a-person {tool_flag}{log_flags}"
         if tool in without_undo:
             purpose = f"{_format_tool(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
-            steps.append(Advice(purpose, list_command))
-        elif function_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
-            steps.append(Advice(f"To list the calls of {_format_tool(tool, '')}, each with its commands", list_command))
+            steps.append(SuggestedCommand(purpose, list_command))
+        elif short_tool_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
+            steps.append(
+                SuggestedCommand(f"To list the calls of {_format_tool(tool, '')}, each with its commands", list_command)
+            )
         else:
             purpose = f"To resolve {_format_tool(tool, '')}, start with this dry run (--ids FILE selects calls)"
-            steps.append(Advice(purpose, f"epochfence resolve {tool_flag}{log_flags}"))
+            steps.append(SuggestedCommand(purpose, f"epochfence resolve {tool_flag}{log_flags}"))
     return steps
 
 

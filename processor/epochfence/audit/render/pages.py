@@ -76,14 +76,14 @@ def _get_environment() -> Environment:
     environment.globals.update(states=list(State), most_rows=_MAX_ROWS, story_fields=iter_summary_fields)
     environment.filters.update(
         age=_format_age,
-        as_text=bodies.as_text,
-        cause_text=causes.cause_text,
+        as_text=bodies.format_body,
+        cause_text=causes.describe_escalation,
         dashed=lambda state: state.replace(" ", "-"),
         duration=format_duration,
         lines=_format_body_lines,
-        next_steps=commands.next_steps,
+        next_steps=commands.suggest_commands,
         released=format_dispatch,
-        roughly=sentences.duration,
+        roughly=sentences.format_rounded_duration,
         shortened=truncate,
         thousands="{:,}".format,
         when=format_timestamp,
@@ -97,15 +97,15 @@ def _format_age(ms: int) -> str:
         return "< 1 min"
     if ms < 120_000:
         return "1 min"
-    return sentences.duration(ms - ms % 60_000)
+    return sentences.format_rounded_duration(ms - ms % 60_000)
 
 
 def _format_body_lines(value: Any) -> list[str]:
     """Format arguments or a result as lines: short values on one line, longer ones indented, huge ones truncated."""
-    text = bodies.as_text(value)
+    text = bodies.format_body(value)
     if _MAX_SINGLE_LINE_CHARS < len(text) <= _MAX_BODY_CHARS:
         with suppress(RecursionError):
-            text = bodies.as_text(value, indent=2)
+            text = bodies.format_body(value, indent=2)
     truncation_notice = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _MAX_BODY_CHARS else []
     return [*text[:_MAX_BODY_CHARS].split("\n"), *truncation_notice]
 

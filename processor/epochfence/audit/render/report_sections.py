@@ -26,7 +26,7 @@ from epochfence.audit.report import (
     format_verdict,
 )
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
-from epochfence.stories.commands import Advice
+from epochfence.stories.commands import SuggestedCommand
 
 CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)
 
@@ -39,7 +39,7 @@ _SLOW_COLUMNS = (Column("epochs"), Column("open to commit"))
 class ReportSections(NamedTuple):
     may_stand: str
     """The headline about calls whose effect may still exist. Empty if there are none."""
-    advice: list[Advice]
+    advice: list[SuggestedCommand]
     flagged: str
     """The advice for the calls that no command can undo. Empty if there are none."""
     not_final: list[str]
@@ -74,7 +74,7 @@ def _format_headline(report: Report) -> str:
     return f"{format_outstanding_effects(by_tool)}. That includes {earlier.total():,} escalated before this range"
 
 
-def suggest_report_commands(report: Report, log_options: str = "") -> list[Advice]:
+def suggest_report_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
     flagged = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
     tools.update(story.tool for story in report.escalated_before if not story.is_only_flagged)

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from epochfence.audit.report import CallName
 from epochfence.audit.time_ranges import format_timestamp
 from epochfence.stories import Story
-from epochfence.stories.bodies import answer_of, arguments_of
-from epochfence.stories.sentences import labels_of
+from epochfence.stories.bodies import get_call_arguments, get_call_result
+from epochfence.stories.sentences import format_labels
 
 
 class CellKind(StrEnum):
@@ -95,12 +95,12 @@ def iter_summary_fields(summary: Story, *, whole: bool = False, conversation: bo
         yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
     if whole and summary.undoes:
         yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
-    if labels := labels_of(summary):
+    if labels := format_labels(summary):
         yield SummaryField("labels", labels)
     if summary.arguments:
-        yield SummaryField("arguments", arguments_of(summary), FieldKind.BODY)
+        yield SummaryField("arguments", get_call_arguments(summary), FieldKind.BODY)
     if summary.answer:
-        yield SummaryField("answer", answer_of(summary), FieldKind.BODY)
+        yield SummaryField("answer", get_call_result(summary), FieldKind.BODY)
     if whole and summary.idempotency_key:
         yield SummaryField("key", summary.idempotency_key)
     if uuid := summary.uuid:

@@ -14,7 +14,7 @@ from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.core_terms import hash_normalized
 from epochfence.mcp_proxy.json_paths import fill_template
 from epochfence.protocol.conventions import ledgers
-from epochfence.stories.commands import command
+from epochfence.stories.commands import format_command
 
 BLOCKED_MESSAGE = "an earlier call on the same object is not over yet"
 UNKNOWN_BLOCKER = f"either {BLOCKED_MESSAGE}, or the log is slow"
@@ -66,7 +66,7 @@ async def explain_blocker(runtime: Calls, candidate_ids: Iterable[str]) -> str:
         if is_settled(state):
             continue
         if isinstance(state, Escalated):
-            resolve_hint = f"`{command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
+            resolve_hint = f"`{format_command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
             return f"{BLOCKED_MESSAGE}: the call {call_id} is flagged for an operator, who can free the object with {resolve_hint}"
         activity = "is running" if isinstance(state, Permit) else "is being undone or checked"
         return f"{BLOCKED_MESSAGE}: the call {call_id} {activity}"
