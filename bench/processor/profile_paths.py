@@ -21,7 +21,7 @@ from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
-from epochfence.system.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.wire.codec import event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -101,7 +101,7 @@ def main() -> None:
     given = parser.parse_args()
     parts = by_partition(records(MIXES[given.mix], given.events))
     gc.freeze()  # the records are the bench's own, so the collector's walks over them are no cost of a task
-    spare_the_collector()
+    reduce_gc_frequency()
     rounds = [(profile(parts, fused=True), profile(parts, fused=False)) for _ in range(given.rounds)]
     rows = []
     for name, own in zip(("fused", "only the fold"), zip(*rounds, strict=True), strict=True):

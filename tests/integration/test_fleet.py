@@ -168,7 +168,7 @@ def test_records_that_do_not_count_at_the_end_of_the_log_block_no_call(sandbox):
 
 
 def test_a_catch_up_lets_other_tasks_run(sandbox, monkeypatch):
-    monkeypatch.setattr(time_slices, "_SLICE_S", 0)
+    monkeypatch.setattr(time_slices, "_MIN_SLICE_S", 0)
     monkeypatch.setattr(time_slices, "time", SimpleNamespace(perf_counter=lambda: 0))
     sandbox.send_nothing(1_500)
     start(sandbox)

@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 
 from epochfence import Fence, fenced
 from epochfence.clients import function_runner
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 from epochfence.testing import MemoryCluster
 from tests.support.waiting import until
 
@@ -132,7 +132,7 @@ def test_a_task_that_is_cancelled_as_its_result_arrives_does_not_keep_the_result
             is_awaited.wait()
 
     async def scene():
-        task = asyncio.create_task(in_thread(Connection))
+        task = asyncio.create_task(run_in_thread(Connection))
         await asyncio.sleep(0)
         is_awaited.set()
         while not task._fut_waiter.done():

@@ -369,7 +369,9 @@ def test_a_processor_whose_client_ended_during_the_start_serves_the_next_one(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = folder / "agent.epochfence"
-    monkeypatch.setattr(starting, "read_report", lambda pipe, timeout_s: READY)  # then it is closed, as by Ctrl-C
+    monkeypatch.setattr(
+        starting, "read_startup_report", lambda pipe, timeout_s: READY
+    )  # then it is closed, as by Ctrl-C
     assert start_processor(path, ProcessorOptions.from_settings(Settings()))
     until(lambda: fetch_processor_pid(path), "the processor")
     end_processors(path)

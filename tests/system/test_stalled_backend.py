@@ -6,7 +6,7 @@ from tests.support.chaos.conversations.stall import play
 
 
 def test_other_tools_and_their_rollbacks_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 4)
+    monkeypatch.setattr(bulkhead, "MAX_THREADS_PER_TOOL", 4)
     monkeypatch.setattr(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 2)
     told = play(tmp_path, 20, timeout_s=10)
     assert told["pay", "done"] + told["pay_async", "done"] == 20

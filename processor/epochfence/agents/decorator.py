@@ -33,7 +33,7 @@ from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_err
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, must_be, must_be_function
 from epochfence.logger import Log
-from epochfence.system.annotations import signature_of, wraps
+from epochfence.system.annotations import get_signature, wraps
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["find_fenced_tool", "is_refusal", "this_call"]
@@ -251,7 +251,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(unwrapped):
             raise UsageError(f"{option} must be a plain function, not `async def`")
         try:
-            signature_of(function).bind(None)
+            get_signature(function).bind(None)
         except ValueError:  # some functions in C have no signature
             continue
         except TypeError as error:

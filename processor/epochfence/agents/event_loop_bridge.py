@@ -18,7 +18,7 @@ from epochfence.calls import Calls
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.clients.connections.interface import ConnectionClosedError, OwnerLoop
 from epochfence.errors import ClusterError, MisplacedError
-from epochfence.system.event_loops import running_loop, wait_for_coroutine
+from epochfence.system.event_loops import find_running_loop, wait_for_coroutine
 
 Value = TypeVar("Value")
 
@@ -37,7 +37,7 @@ class RuntimeBridge:
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` on the fence's event loop, ahead of any work submitted later."""
-        if running_loop() is self.owner.loop:
+        if find_running_loop() is self.owner.loop:
             function()
             return
         with suppress(RuntimeError):  # the loop is closed
@@ -65,7 +65,7 @@ class RuntimeBridge:
     def run_blocking(self, make_coroutine: Callable[[], Coroutine[Any, Any, Value]], operation: str) -> Value:
         """Blocking version of `run`. Raises MisplacedError on the fence's own loop, where it would deadlock."""
         self.require_same_process()
-        if running_loop() is self.owner.loop:
+        if find_running_loop() is self.owner.loop:
             raise MisplacedError(
                 f"{operation} is a plain function, and was called in the event loop of its fence, which would wait for "
                 "itself: make it `async def`, or call it in a thread"

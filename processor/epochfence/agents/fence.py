@@ -62,10 +62,10 @@ from epochfence.compat.agents.whole_runs import LegacyRunMixin
 from epochfence.errors import EpochfenceError, UsageError, must_be
 from epochfence.logger import Log
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.event_loops import running_loop
+from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
-from epochfence.system.thread_pool import ThreadPool, closed_at_the_end, limit_wait_at_exit
-from epochfence.system.threads import in_thread
+from epochfence.system.thread_pool import ThreadPool, close_at_exit, limit_wait_at_exit
+from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
@@ -174,7 +174,7 @@ class Fence(LegacyRunMixin):
         async with AsyncExitStack() as stack:
             log_connection = await _open_connection(connection, stack)
             if isinstance(journal, str | os.PathLike):
-                journal = stack.enter_context(await in_thread(FileJournal, Path(journal)))
+                journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
             timeouts = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
             runtime_options: dict[str, Any] = {
                 "name": name or "agent",
@@ -220,7 +220,7 @@ class Fence(LegacyRunMixin):
             stack.callback(fence_task.result)
             stack.callback(loop.call_soon_threadsafe, stop_event.set)
             fence = fence_future.result()
-            stack.enter_context(closed_at_the_end(fence.close))
+            stack.enter_context(close_at_exit(fence.close))
             stack.enter_context(host_warnings.close_on_celery_shutdown(fence.close))
             fence._needs_unclosed_check = True
             fence._close = partial(_close_threaded_fence, stack.pop_all(), options.get("close_timeout"))
@@ -549,7 +549,7 @@ class Fence(LegacyRunMixin):
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call. May return a coroutine if the tool is a sync wrapper of an `async def`."""
-        loop = running_loop() if tool.wraps_coroutine_function else None
+        loop = find_running_loop() if tool.wraps_coroutine_function else None
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._create_call(tool, dict(tool.signature.bind(*args, **named).arguments))

@@ -83,7 +83,7 @@ from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.vocabulary import Reason
-from epochfence.system.event_loops import running_loop
+from epochfence.system.event_loops import find_running_loop
 
 Value = TypeVar("Value")
 
@@ -154,7 +154,7 @@ class FencedCall:
             model_arguments=model_arguments,
         )
         self._identity = resolve_identity(fence, self._arguments, site, self._direct_model_call)
-        self._caller_loop = running_loop()
+        self._caller_loop = find_running_loop()
         self._runtime_call: Started | Ended | None = None
         """Replaced by the result on completion, to break the reference cycle through the request."""
         self.return_value: Any = UNSET

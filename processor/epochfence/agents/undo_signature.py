@@ -18,7 +18,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import UNSET, FencedTool, Undo
 from epochfence.errors import UsageError
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import get_signature
 
 _UNDO_FIELDS = frozenset(("uuid", *(field.name for field in fields(Undo))))
 _UNDO_USAGE_HINTS = frozenset(("Undo", "args", "uuid", "vars", "asdict"))
@@ -31,7 +31,7 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     if callback is None or callback is UNSET:
         return
     try:
-        parameter = next(iter(signature_of(callback).parameters.values()))
+        parameter = next(iter(get_signature(callback).parameters.values()))
     except ValueError:  # some functions in C have no signature
         return
     function = _find_function(callback)

@@ -79,7 +79,7 @@ from epochfence.replay.walk import (
     SkippedRecords,
     describe_unknown_schema,
 )
-from epochfence.system.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.wire.codec import (
     EventDecoder,
     OutputDecoder,
@@ -967,7 +967,7 @@ def verify_in_parallel(
 
 
 def _verify_in_worker(open_log: Callable[[], Archive], partition: int) -> Proof:
-    spare_the_collector()
+    reduce_gc_frequency()
     log = open_log()
     proof = Proof(log.prefix)
     verify_partitions(proof, log, [partition], at_rest=False)

@@ -22,7 +22,7 @@ from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import to_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
-from epochfence.system.bulkhead import Slot
+from epochfence.system.bulkhead import ThreadSlot
 
 log = Log()
 
@@ -49,7 +49,7 @@ class EarlierCallWait:
         )
         self.follows_undo = False
         """Whether the request waited for a duplicate call's undo."""
-        self._slot: Slot | None = None
+        self._slot: ThreadSlot | None = None
         self._is_overloaded = False
 
     def release(self) -> None:
@@ -57,7 +57,7 @@ class EarlierCallWait:
         self._resource_wait.leave_queues()
         self.release_slot()
 
-    def hand_over_slot(self) -> Slot | None:
+    def hand_over_slot(self) -> ThreadSlot | None:
         """Give the slot to the first attempt, which may outlive the request."""
         slot = self._slot
         self._slot = None
@@ -89,12 +89,12 @@ class EarlierCallWait:
             self._is_overloaded = not await self._wait_for_slot(self._slot, deadline_s)
         return None
 
-    async def _wait_for_slot(self, slot: Slot, deadline_s: float) -> bool:
+    async def _wait_for_slot(self, slot: ThreadSlot, deadline_s: float) -> bool:
         """Return whether the slot was acquired. Stop early if the backend is stalled after a full tool timeout."""
         timeout_s = remaining_s = self._request.tool.timeout_ms / 1000
         while not await slot.wait(min(timeout_s, remaining_s)):
             remaining_s = deadline_s - asyncio.get_running_loop().time()
-            if remaining_s <= 0 or slot.is_behind_a_stall:
+            if remaining_s <= 0 or slot.are_all_holders_overdue:
                 return False
         return True
 

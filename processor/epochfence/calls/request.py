@@ -20,7 +20,7 @@ from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
-from epochfence.system.bulkhead import Bulkhead, Slot
+from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 
 
 class OuterCallEndedError(EpochfenceError):
@@ -89,13 +89,13 @@ class Services:
     """Waits until `open_calls` reflects every decision committed so far. Raises ClusterError."""
     thread_slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
 
-    def request_slot(self, request: Request, *, is_retry: bool) -> Slot | None:
+    def request_slot(self, request: Request, *, is_retry: bool) -> ThreadSlot | None:
         """Queue for a thread if the tool needs one. Retries have priority, since their timeout is already running."""
         if not request.needs_thread:
             return None
         ancestors = [] if request.outer is None else request.outer.chain
         depth = sum(run.slot is not None for run in ancestors)
-        return self.thread_slots.request(request.tool.name, depth, goes_first=is_retry)
+        return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
-from epochfence.system.bulkhead import Slot
+from epochfence.system.bulkhead import ThreadSlot
 
 HEARTBEAT_INTERVAL_MS = 2_000
 """The minimum interval between a tool's heartbeats in the log."""
@@ -101,7 +101,7 @@ class Run:
         """Nested calls that failed permanently: retrying this tool would get the same failure."""
         self.task: asyncio.Task[Any] | None = None
         """Runs the tool, and completes once the result is in the log."""
-        self.slot: Slot | None = None
+        self.slot: ThreadSlot | None = None
         """The latest attempt's thread slot, if the tool needs one."""
         self.is_closed = False
         """Set once the caller of a finishing call has seen its final outcome."""
@@ -139,7 +139,7 @@ class Run:
         if self.is_obsolete:
             raise NoAnswer
 
-    def assign_slot(self, slot: Slot | None) -> None:
+    def assign_slot(self, slot: ThreadSlot | None) -> None:
         self.slot = slot
         if slot is not None:
             slot.is_overdue = lambda: self.is_late

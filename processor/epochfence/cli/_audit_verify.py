@@ -22,7 +22,7 @@ from epochfence.cli._lines import LinePrinter
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.system.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.text.printable import printable
 
 _MAX_SHOWN_FINDINGS = 20
@@ -66,7 +66,7 @@ def verify(
             reopen_log = partial(_log_options.open_log, bootstrap_servers, prefix, from_dir)
             proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
-            spare_the_collector()
+            reduce_gc_frequency()
             proof = prove(log, partitions, at_rest=False, progress=progress)
     if proof.contradiction is None:
         warn_of_stray_records(log)

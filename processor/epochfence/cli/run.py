@@ -18,7 +18,7 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.elections import retry_during_election
 from epochfence.logger import configure_logs
 from epochfence.settings import load_settings
-from epochfence.system.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import reduce_gc_frequency
 
 
 def register(app: typer.Typer) -> None:
@@ -72,7 +72,7 @@ def run(
     if is_file_address(address):
         from epochfence.engine.file.run import run_in_foreground
 
-        spare_the_collector()
+        reduce_gc_frequency()
         run_in_foreground(resolve_log_path(address), settings, _print_and_flush, should_stop)
         return
     if worker is None:
@@ -92,7 +92,7 @@ def run(
     from epochfence.engine.process.acl_wait import run_worker
     from epochfence.engine.process.status_server import serve_worker_status
 
-    spare_the_collector()
+    reduce_gc_frequency()
     worker_slot = f"{settings.slot}-{worker}"
     with serve_worker_status(settings, address, worker_slot, worker) as metrics:
         report_status = report_to_parent if has_siblings else None

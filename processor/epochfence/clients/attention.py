@@ -32,7 +32,7 @@ from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories import Story
 from epochfence.stories.commands import format_command
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.backoff import backoffs
+from epochfence.system.backoff import backoff_delays
 
 log = Log()
 
@@ -219,7 +219,7 @@ class AlertNotifier:
 
     async def _deliver_pending(self) -> None:
         """Deliver in concurrent batches, backing off when only retries remain."""
-        delays_s = backoffs(_RETRY_FIRST_S, _RETRY_MAX_S)
+        delays_s = backoff_delays(_RETRY_FIRST_S, _RETRY_MAX_S)
         try:
             while self._pending:
                 self._wake.clear()

@@ -39,9 +39,9 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.clients.tool_errors.declaration import NoEffectOption
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.system.event_loops import running_loop, wait_for_coroutine
+from epochfence.system.event_loops import find_running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
-from epochfence.system.thread_pool import ThreadPool, keep_spare_threads
+from epochfence.system.thread_pool import ThreadPool, start_spare_threads
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -82,7 +82,7 @@ class BlockingConnection:
         return wait_for_coroutine(work, self._loop, closed_error=ConnectionClosedError)
 
     def _require_another_thread(self) -> None:
-        if running_loop() is self._loop:
+        if find_running_loop() is self._loop:
             raise MisplacedError(
                 "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
                 "Write a plain function (`def`, not `async def`), or await an `epochfence.clients.Planner` on "
@@ -120,7 +120,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     Raises MisplacedError if gevent or eventlet has monkey-patched the program.
     """
     _require_real_threads()
-    keep_spare_threads()
+    start_spare_threads()
     loop = asyncio.new_event_loop()
     loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
     owner_loop = OwnerLoop(loop)

@@ -14,7 +14,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
 from epochfence.errors import UsageError, must_be_function
-from epochfence.system.annotations import written_annotations
+from epochfence.system.annotations import get_raw_annotations
 from epochfence.wire.jsonl import canonical_json
 
 
@@ -172,7 +172,7 @@ def _validate_return_type(function: Callable[..., Any], name: str) -> bool:
         return True
     try:
         # Resolve only the return annotation. Parameter types are often imported only under TYPE_CHECKING.
-        return_only = SimpleNamespace(__annotations__={"return": written_annotations(function).get("return")})
+        return_only = SimpleNamespace(__annotations__={"return": get_raw_annotations(function).get("return")})
         return_type = get_type_hints(return_only, getattr(function, "__globals__", {}))["return"]
         is_unserializable = return_type is not type(None) and _is_unserializable(return_type)
     except Exception:  # noqa: BLE001 - annotations may not be resolvable at run time

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from epochfence.errors import AccessError, ClusterError
 from epochfence.logger import Log, Throttle
-from epochfence.system.backoff import backoffs
+from epochfence.system.backoff import backoff_delays
 
 log = Log()
 _permission_warning_throttle = Throttle()
@@ -19,7 +19,7 @@ RETRY_MAX_S = 5.0
 
 def retry_delays_s() -> Iterator[float]:
     """Return an endless series of delays that double up to RETRY_MAX_S."""
-    return backoffs(RETRY_FIRST_S, RETRY_MAX_S)
+    return backoff_delays(RETRY_FIRST_S, RETRY_MAX_S)
 
 
 async def retry(action: Callable[[], Awaitable[Result]]) -> Result:

@@ -44,9 +44,9 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.sentences import format_command
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.threads import callback_threads, in_thread
+from epochfence.system.threads import callback_threads, run_in_thread
 from epochfence.text.secret_masking import without_credentials
 from epochfence.wire.call_uuid import HasUuid
 
@@ -266,10 +266,10 @@ class Compensator(DispatchLoop):
         self._offsets_at_start = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
         owner = self.name + self._policy.positions_suffix
-        self._done_journal: DoneJournal = await in_thread(self._journal.done_keys, topic_id, owner)
+        self._done_journal: DoneJournal = await run_in_thread(self._journal.done_keys, topic_id, owner)
         self._done_reader: BatchWriter[str, Done | None] = BatchWriter(self._done_journal.done)
         self._done_writer: BatchWriter[tuple[Done, int], Done] = BatchWriter(self._record_done)
-        positions = await in_thread(self._done_journal.positions)
+        positions = await run_in_thread(self._done_journal.positions)
         self._alerts.resume_from(positions)
         return positions
 
@@ -306,16 +306,16 @@ class Compensator(DispatchLoop):
         The positions never advance past an undelivered alert.
         """
         now_ms = self._connection.now_ms()
-        await in_thread(
+        await run_in_thread(
             self._done_journal.move, self._alerts.hold_back_positions(self._policy.hold_back_positions(positions))
         )
         keys = list(self._keys_to_erase)
         if keys and isinstance(self._done_journal, SupportsErase):
-            await in_thread(self._done_journal.erase, keys)
+            await run_in_thread(self._done_journal.erase, keys)
         del self._keys_to_erase[: len(keys)]
         if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
             self._pruned_at_ms = now_ms
-            await in_thread(self._done_journal.forget, now_ms - JOURNAL_RETENTION_MS)
+            await run_in_thread(self._done_journal.forget, now_ms - JOURNAL_RETENTION_MS)
 
     # ---- draining at shutdown ----------------------------------------------------------------------------------------
 
@@ -379,7 +379,7 @@ class Compensator(DispatchLoop):
         default_backoff_ms = (
             0
             if open_dispatch.attempt < 2
-            else backoff(open_dispatch.attempt - 2, self._retry_first_ms, self._retry_max_ms)
+            else backoff_delay(open_dispatch.attempt - 2, self._retry_first_ms, self._retry_max_ms)
         )
         return (
             self._policy.backoff_ms(open_dispatch, self._remaining_head_start_ms(open_dispatch), default_backoff_ms)

@@ -50,7 +50,7 @@ from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.settings import Settings, load_settings
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 from epochfence.wire.codec import FRAME_BYTES, Glance, NoLookup, OutputDecoder, encode_event, frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import key_of, partition_of
@@ -154,7 +154,7 @@ class _FencedTopic(faust.Topic):
         if self._is_verified:
             return
         self._validate_app_config()  # the settings may have changed
-        await in_thread(self._require_topic)
+        await run_in_thread(self._require_topic)
         self._is_verified = True
 
     def _require_topic(self) -> None:
@@ -268,7 +268,7 @@ class DecisionsTopic(_FencedTopic):
             return decode(self._current_schema_decoder)
         while True:
             try:
-                return await in_thread(self._look_up_and_decode, decode)
+                return await run_in_thread(self._look_up_and_decode, decode)
             except ClusterError as error:
                 log.warning("waiting for a schema", topic=record.topic, offset=record.offset, error=str(error))
                 await asyncio.sleep(_RETRY_INTERVAL_S)

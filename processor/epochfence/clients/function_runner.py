@@ -29,15 +29,15 @@ from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR_PREFIX
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.system.abandoned_tasks import stop_if_abandoned
-from epochfence.system.bulkhead import Bulkhead, Slot
+from epochfence.system.abandoned_tasks import raise_if_abandoned
+from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 from epochfence.system.django_connections import close_connections_broken_by
-from epochfence.system.threads import DEPTH, Threads, UserThreads, callback_threads
+from epochfence.system.threads import NESTING_DEPTH, ThreadRunner, UserCodeRunner, callback_threads
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
-_tool_threads = UserThreads("epochfence-tool")
+_tool_threads = UserCodeRunner("epochfence-tool")
 
 NO_THREAD_IN_TIME = "no thread was free before the deadline"
 
@@ -176,7 +176,7 @@ class CapturedResult(NamedTuple):
 
 
 async def run_and_capture(
-    function: Callable[[Any], Any], argument: Any, start_deadline_s: float = 0, threads: Threads = _tool_threads
+    function: Callable[[Any], Any], argument: Any, start_deadline_s: float = 0, threads: ThreadRunner = _tool_threads
 ) -> CapturedResult:
     """Run a function, in a thread if it is synchronous, and capture its result or exception.
 
@@ -203,7 +203,7 @@ async def run_and_capture(
 
 
 async def _run_in_thread(
-    function: Callable[[Any], Any], argument: Any, start_deadline_s: float, threads: Threads
+    function: Callable[[Any], Any], argument: Any, start_deadline_s: float, threads: ThreadRunner
 ) -> CapturedResult | Awaitable[Any]:
     """Run a synchronous function in a thread. A `start_deadline_s` that is already in the past is ignored."""
     loop = asyncio.get_running_loop()
@@ -249,7 +249,7 @@ class LoopBoundFunction:
         return result.payload
 
 
-def with_early_slot_release(function: Callable[[Any], Any], slot: Slot) -> Callable[[Any], Any]:
+def with_early_slot_release(function: Callable[[Any], Any], slot: ThreadSlot) -> Callable[[Any], Any]:
     """Wrap a synchronous function to release its thread slot as soon as it returns an awaitable."""
     if isinstance(function, LoopBoundFunction):
         return LoopBoundFunction(with_early_slot_release(function.function, slot), function.loop)
@@ -310,7 +310,7 @@ async def _wait_for_thread(
         except asyncio.CancelledError:
             if task is None or not task.cancelling():
                 raise  # the executor was shut down
-            stop_if_abandoned()
+            raise_if_abandoned()
             task.uncancel()
     return future.result()
 
@@ -343,7 +343,7 @@ async def run_in_owner_thread(
     owner: Hashable, work: Callable[[], Any], pre_start_check: PreStartCheck | None = None
 ) -> Any:
     """Run `work` once one of the owner's threads is free. If the wait is cancelled, it never starts."""
-    slot = _slots.request(owner, DEPTH.get())
+    slot = _slots.request(owner, NESTING_DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
         if not slot.is_held:
@@ -358,7 +358,7 @@ async def run_in_owner_thread(
 @asynccontextmanager
 async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
     """Wait for one of the owner's threads. In the block, `call_function` uses it and does not wait."""
-    slot = _slots.request(owner, DEPTH.get())
+    slot = _slots.request(owner, NESTING_DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
         await slot.wait()

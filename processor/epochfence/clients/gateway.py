@@ -34,7 +34,7 @@ from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 log = Log()
 
@@ -132,15 +132,15 @@ class ToolGateway(DispatchLoop):
     async def _open_journal(self) -> Mapping[int, int]:
         """Load the unsettled starts of a previous process, and return the offsets to resume from."""
         topic_id = self._connection.decisions_topic_id
-        self._start_journal: StartJournal = await in_thread(self._journal.starts, topic_id, self.runner, self.name)
+        self._start_journal: StartJournal = await run_in_thread(self._journal.starts, topic_id, self.runner, self.name)
         self._start_writer: BatchWriter[Start, Entry | None] = BatchWriter(self._start_journal.begin)
         self._result_writer: BatchWriter[tuple[Start, RecordedAnswer], None] = BatchWriter(self._record_results)
-        for start, _, result in await in_thread(self._start_journal.unsettled):
+        for start, _, result in await run_in_thread(self._start_journal.unsettled):
             if result is None:
                 self._interrupted[start.call_id, start.token] = start
             else:
                 self._undecided_results[result.event_id] = start, result
-        return await in_thread(self._start_journal.positions)
+        return await run_in_thread(self._start_journal.positions)
 
     def _needs_finished_calls(self) -> bool:
         """Skipping the decision on a previous process's result would cause a needless resend."""
@@ -177,14 +177,14 @@ class ToolGateway(DispatchLoop):
             self._report_fenced_reruns()
         settled = list(self._settled)
         now_ms = self._connection.now_ms()
-        await in_thread(self._start_journal.settle, settled, now_ms)
+        await run_in_thread(self._start_journal.settle, settled, now_ms)
         if settled and isinstance(self._start_journal, SupportsErase):
-            await in_thread(self._start_journal.erase, settled)
+            await run_in_thread(self._start_journal.erase, settled)
         del self._settled[: len(settled)]
-        await in_thread(self._start_journal.move, positions)
+        await run_in_thread(self._start_journal.move, positions)
         if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
             self._pruned_at_ms = now_ms
-            await in_thread(self._start_journal.forget, now_ms - JOURNAL_RETENTION_MS)
+            await run_in_thread(self._start_journal.forget, now_ms - JOURNAL_RETENTION_MS)
 
     # ---- running a tool ----------------------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class ToolGateway(DispatchLoop):
         """
         key = open_dispatch.call_id, open_dispatch.token
         if self._pending_reruns.pop(key, None) is not None:
-            await retry(lambda: in_thread(self._start_journal.begin_again, start))
+            await retry(lambda: run_in_thread(self._start_journal.begin_again, start))
             return True
         if key in self._interrupted:
             return False

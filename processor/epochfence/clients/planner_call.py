@@ -45,8 +45,8 @@ from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
 from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout, timeout_at
-from epochfence.system.bulkhead import Bulkhead, Slot
-from epochfence.system.threads import DEPTH
+from epochfence.system.bulkhead import Bulkhead, ThreadSlot
+from epochfence.system.threads import NESTING_DEPTH
 
 log = Log()
 
@@ -195,12 +195,12 @@ class RunningTools:
         include_messages = should_record_messages(self._connection)
         if not needs_thread(function.function if isinstance(function, LoopBoundFunction) else function):
             return await run_tool(function, run, include_messages=include_messages)
-        with self._slots.request(run.tool, DEPTH.get()) as slot:
+        with self._slots.request(run.tool, NESTING_DEPTH.get()) as slot:
             if not slot.is_held and not await self._wait_for_slot(slot, run):
                 return FunctionOutcome(Outcome.FAILURE, NO_THREAD_IN_TIME.encode())
             return await run_tool(with_early_slot_release(function, slot), run, include_messages=include_messages)
 
-    async def _wait_for_slot(self, slot: Slot, run: ToolRun) -> bool:
+    async def _wait_for_slot(self, slot: ThreadSlot, run: ToolRun) -> bool:
         """Wait for a thread slot. Return True if it was granted in time and the call was not fenced meanwhile."""
         loop = asyncio.get_running_loop()
         if not await slot.wait(run.deadline_s - loop.time()):

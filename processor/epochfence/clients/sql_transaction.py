@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Log
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, event
@@ -110,7 +110,7 @@ class SqlTransactions:
                     if state == _READ_ONLY:
                         self._engine.dispose()  # a new connection may find the primary
                     if outages > 1:
-                        time.sleep(backoff(outages, _RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
+                        time.sleep(backoff_delay(outages, _RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
                 else:
                     raise
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)

@@ -11,7 +11,7 @@ import os
 import re
 from pathlib import Path
 
-from epochfence.system.inheritance import process_attributes
+from epochfence.system.inheritance import read_process_attributes
 from epochfence.text.input import CONFIG_VARIABLE
 
 MASK = "**********"
@@ -54,5 +54,6 @@ def compute_context_digests(environment: dict[str, str]) -> list[str]:
     settings = [(name, value) for name, value in variables if _DAEMON_VARIABLES.fullmatch(name)]
     log_vars = [(name, value) for name, value in variables if _LOG_VARIABLES.fullmatch(name)]
     return [
-        hashlib.sha256(ascii(part).encode()).hexdigest()[:16] for part in (log_vars, [settings, process_attributes()])
+        hashlib.sha256(ascii(part).encode()).hexdigest()[:16]
+        for part in (log_vars, [settings, read_process_attributes()])
     ]

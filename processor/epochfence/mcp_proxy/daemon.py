@@ -32,11 +32,11 @@ from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, Oversized
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, create_server, with_user
 from epochfence.mcp_proxy.transport.session import PassThrough, Session, TrackedTask
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.inheritance import MOST_FILES
+from epochfence.system.inheritance import MAX_INHERITED_FDS
 from epochfence.system.locks import try_lock, unlock
-from epochfence.system.process_groups import end_orphaned_group
+from epochfence.system.process_groups import stop_orphaned_group
 from epochfence.system.tasks import RunningTasks
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
@@ -65,7 +65,7 @@ class Daemon:
     async def run(self, listener: socket.socket) -> None:
         """Serve clients until the daemon has been idle for `IDLE_TIMEOUT_S`."""
         # Stop any servers left behind by a killed daemon.
-        orphan_cleanup = asyncio.gather(*map(end_orphaned_group, self._files.server_pids.glob("*")))
+        orphan_cleanup = asyncio.gather(*map(stop_orphaned_group, self._files.server_pids.glob("*")))
         accept_task = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load_fence()
         # They must exit before the fence undoes their calls, or an effect could land after its undo.
@@ -88,7 +88,7 @@ class Daemon:
 
     async def _load_fence(self) -> "ProxyFence":
         """Create the fence. Import it in a thread, because the import takes longer than starting a server."""
-        module = await in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
+        module = await run_in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
         fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.get_session)
         self._fence.set_result(fence)
         return fence
@@ -254,7 +254,7 @@ def _receive_fds(client_socket: socket.socket) -> list[int]:
     They arrive with the first byte. Raises ConnectionError if there are none, as with a liveness probe.
     """
     client_socket.setblocking(True)
-    _, descriptors, _, _ = socket.recv_fds(client_socket, 1, 1 + MOST_FILES)
+    _, descriptors, _, _ = socket.recv_fds(client_socket, 1, 1 + MAX_INHERITED_FDS)
     if not descriptors:
         raise ConnectionError
     return descriptors

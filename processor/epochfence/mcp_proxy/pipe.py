@@ -23,7 +23,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import client_environment
 from epochfence.mcp_proxy.state_directory import DaemonFiles, DaemonInfo, get_daemon_files
 from epochfence.system.detached import start_module
-from epochfence.system.inheritance import inherited_environment, inherited_files
+from epochfence.system.inheritance import list_inherited_fds, read_inherited_environment
 from epochfence.system.locks import wait_for_lock
 
 END_MARKER = b"\0"
@@ -74,11 +74,11 @@ def connect_to_daemon(
         raise UsageError("the working directory was deleted: start the client in another one") from None
     daemon_socket = _connect_or_start_daemon(config_path, files)
     # Pass stderr (fd 2) so that the client sees the server's error output, as it would without the proxy.
-    inherited_fds = inherited_files()
+    inherited_fds = list_inherited_fds()
     socket.send_fds(daemon_socket, [b"\n"], [2, *inherited_fds])
     # Clients pass secrets to their servers in the environment.
     handshake = {
-        "environment": inherited_environment(without=client_environment.SERVER_VARIABLE),
+        "environment": read_inherited_environment(exclude=client_environment.SERVER_VARIABLE),
         "files": inherited_fds,
         "directory": directory,
         "observe": observe,
@@ -138,7 +138,7 @@ def _start_daemon(config_path: Path, files: DaemonFiles, environment: dict[str, 
         launcher = start_module(
             "epochfence.mcp_proxy.daemon",
             arguments,
-            inherited=[write_end],
+            pass_fds=[write_end],
             stdout=log_file,
             stderr=log_file,
             env=environment,

@@ -22,7 +22,7 @@ from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatc
 from epochfence.operations.watch_webhooks import AlertSubject, NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories import Story
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 from epochfence.system.files import replace_file
 
 _INITIAL_BACKOFF_S = 1.0
@@ -218,7 +218,7 @@ class AlertDispatcher:
                 delivered_count += 1
                 queue.failed_rounds = 0
                 queue.mark_delivered(alert, pending[alert])
-        delay_s = backoff(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S) if last_error else 0.0
+        delay_s = backoff_delay(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S) if last_error else 0.0
         queue.failed_rounds = queue.failed_rounds + 1 if last_error else 0
         queue.next_attempt_at_s = time.monotonic() + delay_s
         if last_error:

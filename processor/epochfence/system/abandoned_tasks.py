@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-_CANCEL_EVERY_S = 0.01
+_CANCEL_INTERVAL_S = 0.01
 
 _abandoned: "set[asyncio.Task[Any]]" = set()
 
@@ -24,7 +24,7 @@ def abandon(tasks: Iterable["asyncio.Task[Any]"]) -> None:
 
 def _keep_cancelling(task: "asyncio.Task[Any]") -> None:
     if task.cancel():
-        task.get_loop().call_later(_CANCEL_EVERY_S, _keep_cancelling, task)
+        task.get_loop().call_later(_CANCEL_INTERVAL_S, _keep_cancelling, task)
 
 
 def is_abandoned() -> bool:
@@ -37,6 +37,6 @@ def inherit_abandonment(task: "asyncio.Task[Any]") -> None:
         abandon([task])
 
 
-def stop_if_abandoned() -> None:
+def raise_if_abandoned() -> None:
     if is_abandoned():
         raise asyncio.CancelledError

@@ -16,13 +16,13 @@ if sys.version_info >= (3, 14):
 Wrapper = TypeVar("Wrapper", bound=Callable[..., Any])
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
     if sys.version_info >= (3, 14):
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
 
 
-def written_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
+def get_raw_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
     """Return the annotations of a function or class, without evaluating string annotations."""
     if sys.version_info >= (3, 14):
         return get_annotations(owner, format=Format.FORWARDREF)
@@ -35,7 +35,7 @@ def wraps(function: Callable[..., Any]) -> Callable[[Wrapper], Wrapper]:
     def update(wrapper: Wrapper) -> Wrapper:
         functools.update_wrapper(wrapper, function)
         if sys.version_info >= (3, 14):
-            wrapper.__annotate__ = lambda wanted: get_annotations(function, format=wanted)
+            wrapper.__annotate__ = lambda annotation_format: get_annotations(function, format=annotation_format)
         return wrapper
 
     return update

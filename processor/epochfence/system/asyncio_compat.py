@@ -14,10 +14,10 @@ from epochfence.system.lazy_timer import LazyTimer
 class TimeLimit:
     """A single-use equivalent of `asyncio.Timeout`. `deadline_s` is in event loop time, or None for no limit."""
 
-    __slots__ = ("_earlier_cancellations", "_is_expired", "_task", "_timer", "_when_s")
+    __slots__ = ("_cancellations_at_entry", "_deadline_s", "_is_expired", "_task", "_timer")
 
-    def __init__(self, when_s: float | None) -> None:
-        self._when_s = when_s
+    def __init__(self, deadline_s: float | None) -> None:
+        self._deadline_s = deadline_s
         self._timer: LazyTimer | None = None
         self._is_expired = False
 
@@ -26,33 +26,33 @@ class TimeLimit:
         if task is None:
             raise RuntimeError("a time limit works only inside a task")
         self._task = task
-        self._earlier_cancellations = task.cancelling()
-        if self._when_s is not None:
-            self._timer = LazyTimer(self._when_s, self._expire)
+        self._cancellations_at_entry = task.cancelling()
+        if self._deadline_s is not None:
+            self._timer = LazyTimer(self._deadline_s, self._expire)
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._cancel_timer()
         if not self._is_expired:
             return
-        is_cancelled_by_others = self._task.uncancel() > self._earlier_cancellations
-        if isinstance(error, asyncio.CancelledError) and not is_cancelled_by_others:
+        is_cancelled_externally = self._task.uncancel() > self._cancellations_at_entry
+        if isinstance(error, asyncio.CancelledError) and not is_cancelled_externally:
             raise TimeoutError from error
 
     def expired(self) -> bool:
         return self._is_expired
 
     def when(self) -> float | None:
-        return self._when_s
+        return self._deadline_s
 
-    def reschedule(self, when_s: float | None) -> None:
+    def reschedule(self, deadline_s: float | None) -> None:
         """Move the deadline. Only valid inside the block, before it has expired."""
         self._cancel_timer()
-        self._when_s = when_s
-        if when_s is not None:
-            self._timer = LazyTimer(when_s, self._expire)
+        self._deadline_s = deadline_s
+        if deadline_s is not None:
+            self._timer = LazyTimer(deadline_s, self._expire)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -70,6 +70,6 @@ def timeout(delay_s: float | None) -> TimeLimit:
     return TimeLimit(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
-def timeout_at(when_s: float | None) -> TimeLimit:
+def timeout_at(deadline_s: float | None) -> TimeLimit:
     """Raise TimeoutError if the block is still running at `deadline_s`. None means no limit."""
-    return TimeLimit(when_s)
+    return TimeLimit(deadline_s)

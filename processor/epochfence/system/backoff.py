@@ -9,11 +9,11 @@ Delay = TypeVar("Delay", int, float)
 _MAX_DOUBLINGS = 62
 
 
-def backoff(earlier_delays: int, first: Delay, cap: Delay) -> Delay:
+def backoff_delay(retry_count: int, initial: Delay, cap: Delay) -> Delay:
     """Return `initial * 2**retry_count`, limited to `cap`."""
-    return min(first * (1 << min(earlier_delays, _MAX_DOUBLINGS)), cap)
+    return min(initial * (1 << min(retry_count, _MAX_DOUBLINGS)), cap)
 
 
-def backoffs(first: Delay, cap: Delay) -> Iterator[Delay]:
+def backoff_delays(initial: Delay, cap: Delay) -> Iterator[Delay]:
     """Yield successive delays forever."""
-    return (backoff(earlier_delays, first, cap) for earlier_delays in count())
+    return (backoff_delay(retry_count, initial, cap) for retry_count in count())

@@ -11,22 +11,22 @@ from collections.abc import Callable, Hashable
 from typing import Any, Self
 from weakref import WeakValueDictionary
 
-THREADS_OF_A_TOOL = 256
+MAX_THREADS_PER_TOOL = 256
 
 
 class _Compartment:
     def __init__(self) -> None:
-        self.holders: set[Slot] = set()
-        self.waiters: OrderedDict[Slot, None] = OrderedDict()
+        self.holders: set[ThreadSlot] = set()
+        self.waiters: OrderedDict[ThreadSlot, None] = OrderedDict()
 
     def grant_free_slots(self) -> None:
-        while self.waiters and len(self.holders) < THREADS_OF_A_TOOL:
+        while self.waiters and len(self.holders) < MAX_THREADS_PER_TOOL:
             slot, _ = self.waiters.popitem(last=False)
             self.holders.add(slot)
             slot.granted.set_result(None)
 
 
-class Slot:
+class ThreadSlot:
     """A pending or granted permit to use one thread. As a context manager, it is released on exit."""
 
     def __init__(self, compartment: _Compartment) -> None:
@@ -40,7 +40,7 @@ class Slot:
         return self in self._compartment.holders
 
     @property
-    def is_behind_a_stall(self) -> bool:
+    def are_all_holders_overdue(self) -> bool:
         """Whether every function running for this tool is past its deadline."""
         return all(slot.is_overdue is not None and slot.is_overdue() for slot in self._compartment.holders)
 
@@ -77,15 +77,15 @@ class Bulkhead:
     def __init__(self) -> None:
         self._compartments: WeakValueDictionary[Hashable, _Compartment] = WeakValueDictionary()
 
-    def request(self, tool: Hashable, depth: int, *, goes_first: bool = False) -> Slot:
+    def request(self, tool: Hashable, depth: int, *, has_priority: bool = False) -> ThreadSlot:
         """Take a slot if one is free, and otherwise join the queue."""
         key = id(asyncio.get_running_loop()), tool, depth
         compartment = self._compartments.get(key)
         if compartment is None:
             compartment = self._compartments[key] = _Compartment()
-        slot = Slot(compartment)
+        slot = ThreadSlot(compartment)
         compartment.waiters[slot] = None
-        if goes_first:
+        if has_priority:
             compartment.waiters.move_to_end(slot, last=False)
         compartment.grant_free_slots()
         return slot

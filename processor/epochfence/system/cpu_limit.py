@@ -19,14 +19,14 @@ def cpu_limit(limit_s: float) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    earlier = signal.signal(signal.SIGVTALRM, _stop)
+    previous_handler = signal.signal(signal.SIGVTALRM, _raise_too_slow)
     signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, earlier)
+        signal.signal(signal.SIGVTALRM, previous_handler)
 
 
-def _stop(*_: object) -> None:
+def _raise_too_slow(*_: object) -> None:
     raise TooSlowError

@@ -11,14 +11,14 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
-_PIECE_BYTES = 65_536
+_CHUNK_BYTES = 65_536
 
 
 def start_module(
     module: str,
     arguments: Sequence[str],
     *,
-    inherited: Sequence[int],
+    pass_fds: Sequence[int],
     stdout: int | IO[Any],
     stderr: int | IO[Any],
     cwd: str | None = None,
@@ -29,7 +29,7 @@ def start_module(
     command = [sys.executable, "-P", "-m", module, *arguments]
     return subprocess.Popen(
         command,
-        pass_fds=inherited,
+        pass_fds=pass_fds,
         stdin=subprocess.DEVNULL,
         stdout=stdout,
         stderr=stderr,
@@ -39,15 +39,15 @@ def start_module(
     )
 
 
-def read_report(pipe: int, timeout_s: float) -> str:
+def read_startup_report(pipe: int, timeout_s: float) -> str:
     """Read the pipe to EOF. Raise TimeoutError after `timeout_s`."""
     report = b""
-    until_s = time.monotonic() + timeout_s
-    readable = select.poll()  # `select.select` refuses descriptors above 1,023
-    readable.register(pipe, select.POLLIN)
-    while readable.poll(max(0.0, until_s - time.monotonic()) * 1000):
-        piece = os.read(pipe, _PIECE_BYTES)
-        if not piece:
+    deadline_s = time.monotonic() + timeout_s
+    poller = select.poll()  # `select.select` refuses descriptors above 1,023
+    poller.register(pipe, select.POLLIN)
+    while poller.poll(max(0.0, deadline_s - time.monotonic()) * 1000):
+        chunk = os.read(pipe, _CHUNK_BYTES)
+        if not chunk:
             return report.decode("utf-8", "replace")
-        report += piece
+        report += chunk
     raise TimeoutError

@@ -10,11 +10,11 @@ from contextlib import suppress
 
 def close_old_connections() -> None:
     """Recycle this thread's connections if Django is loaded. Errors are ignored, so they cannot fail a tool."""
-    database = sys.modules.get("django.db")
-    if database is not None:
+    django_db = sys.modules.get("django.db")
+    if django_db is not None:
         # Django may be imported but not configured.
         with suppress(Exception):
-            database.close_old_connections()
+            django_db.close_old_connections()
 
 
 async def close_connections_broken_by(error: Exception) -> None:

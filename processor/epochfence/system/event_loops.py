@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 Value = TypeVar("Value")
 
 
-def running_loop() -> asyncio.AbstractEventLoop | None:
+def find_running_loop() -> asyncio.AbstractEventLoop | None:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -16,7 +16,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def wait_for_coroutine(
-    work: Coroutine[Any, Any, Value], loop: asyncio.AbstractEventLoop, *, closed_error: type[Exception]
+    coroutine: Coroutine[Any, Any, Value], loop: asyncio.AbstractEventLoop, *, closed_error: type[Exception]
 ) -> Value:
     """Run the coroutine on another thread's event loop and block until it finishes.
 
@@ -24,9 +24,9 @@ def wait_for_coroutine(
     interrupted, for example by KeyboardInterrupt, the coroutine is cancelled.
     """
     try:
-        future = asyncio.run_coroutine_threadsafe(work, loop)
+        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
     except RuntimeError:  # the loop is closed
-        work.close()
+        coroutine.close()
         raise closed_error from None
     try:
         return future.result()

@@ -6,8 +6,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-_ONLY_THE_OWNER = 0o600
-_AS_THE_UMASK_SAYS = 0o666
+_PRIVATE_MODE = 0o600
+_DEFAULT_MODE = 0o666
 
 
 def replace_file(path: Path, text: str, *, private: bool = False, durable: bool = False) -> None:
@@ -16,21 +16,21 @@ def replace_file(path: Path, text: str, *, private: bool = False, durable: bool 
     `private` restricts the file to its owner. Otherwise existing permissions are preserved. `durable` syncs it to disk,
     so that it survives a power failure. May raise OSError.
     """
-    beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.new")
-    mode = _ONLY_THE_OWNER if private else _AS_THE_UMASK_SAYS
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    temp_path = path.with_name(f".{path.name}.{os.urandom(4).hex()}.new")
+    mode = _PRIVATE_MODE if private else _DEFAULT_MODE
+    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             if not private:
                 with suppress(FileNotFoundError):
-                    shutil.copymode(path, beside)
+                    shutil.copymode(path, temp_path)
             file.write(text)
             if durable:
                 file.flush()
                 os.fsync(descriptor)
-        beside.replace(path)
+        temp_path.replace(path)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
         raise
     if durable:
         sync_to_disk(path.parent)

@@ -3,6 +3,6 @@
 import gc
 
 
-def spare_the_collector() -> None:
+def reduce_gc_frequency() -> None:
     """Raise the GC thresholds. Call records form no cycles, and with the defaults the GC took 20% of the run time."""
     gc.set_threshold(100_000, 50, 100)

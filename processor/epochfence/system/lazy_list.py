@@ -9,13 +9,13 @@ Item = TypeVar("Item")
 class LazyList(Sequence[Item]):
     """A read-only sequence that calls `factory` on first access and caches the result."""
 
-    def __init__(self, make: Callable[[], list[Item]]) -> None:
-        self._make = make
+    def __init__(self, factory: Callable[[], list[Item]]) -> None:
+        self._factory = factory
         self._items: list[Item] | None = None
 
     def _load(self) -> list[Item]:
         if self._items is None:
-            self._items = self._make()
+            self._items = self._factory()
         return self._items
 
     def __len__(self) -> int:

@@ -31,9 +31,9 @@ def unlock(file: int | IO[Any]) -> None:
 
 
 @contextmanager
-def folder_locked(folder: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Hold a lock on the directory, blocking until it is free. Raise OSError if it cannot be opened."""
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         wait_for_lock(descriptor)
         try:

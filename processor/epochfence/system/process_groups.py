@@ -18,9 +18,9 @@ from typing import BinaryIO
 
 from epochfence.system.locks import try_lock, wait_for_lock
 
-_PATIENCE_S = 2.0
+_EXIT_TIMEOUT_S = 2.0
 """How long to wait for an exit before escalating to the next signal."""
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 _CHUNK_BYTES = 1 << 16
 
 
@@ -29,10 +29,10 @@ async def start_group(
     *,
     environment: Mapping[str, str],
     directory: str,
-    files: Mapping[int, int],
-    errors: BinaryIO | None,
-    pid_files: Path | None,
-    line_bytes: int,
+    fd_map: Mapping[int, int],
+    stderr: BinaryIO | None,
+    pid_directory: Path | None,
+    max_line_bytes: int,
 ) -> asyncio.subprocess.Process:
     """Start a command with piped stdin and stdout. May raise OSError or ValueError.
 
@@ -41,67 +41,67 @@ async def start_group(
     """
     with ExitStack() as stack:
 
-        def closed_later(descriptor: int) -> int:
+        def defer_close(descriptor: int) -> int:
             stack.callback(os.close, descriptor)
             return descriptor
 
-        copies = {}
-        for number, descriptor in files.items():
+        duplicated_fds = {}
+        for child_fd, descriptor in fd_map.items():
             # Occupy the target number if it is free, so that none of the pipes created below gets it.
-            closed_later(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, number))
+            defer_close(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, child_fd))
             # Copy the source above all target numbers, so that one dup2 in the child cannot clobber another's source.
-            copies[number] = closed_later(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(files) + 1))
-        pid_file = None if pid_files is None else closed_later(_new_pid_file(pid_files))
+            duplicated_fds[child_fd] = defer_close(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(fd_map) + 1))
+        pid_fd = None if pid_directory is None else defer_close(_create_pid_file(pid_directory))
         process = await asyncio.create_subprocess_exec(
             *command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL if errors is None else closed_later(_pipe_to(errors)),
+            stderr=asyncio.subprocess.DEVNULL if stderr is None else defer_close(_open_forwarding_pipe(stderr)),
             env=environment,
             cwd=directory,
-            limit=line_bytes,
+            limit=max_line_bytes,
             start_new_session=True,
-            pass_fds=[*files] if pid_file is None else [*files, pid_file],
-            preexec_fn=partial(_renumber, copies) if copies else None,
+            pass_fds=[*fd_map] if pid_fd is None else [*fd_map, pid_fd],
+            preexec_fn=partial(_remap_fds, duplicated_fds) if duplicated_fds else None,
         )
-        if pid_file is not None:
-            os.write(pid_file, str(process.pid).encode())
+        if pid_fd is not None:
+            os.write(pid_fd, str(process.pid).encode())
         return process
 
 
-async def end_group(pid: int, has_ended: Callable[[], bool]) -> bool:
+async def stop_group(pid: int, has_exited: Callable[[], bool]) -> bool:
     """Wait for the group to exit, escalating to SIGTERM and then SIGKILL. Return whether it exited."""
     for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
         if stop_signal is not None and pid > 0:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(pid, stop_signal)
-        for _ in range(int(_PATIENCE_S / _POLL_S)):
-            if has_ended():
+        for _ in range(int(_EXIT_TIMEOUT_S / _POLL_INTERVAL_S)):
+            if has_exited():
                 return True
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
     return False
 
 
-async def end_orphaned_group(pid_file: Path) -> None:
+async def stop_orphaned_group(pid_file: Path) -> None:
     """Stop the group recorded in a pid file, and delete the file once it has exited."""
     with pid_file.open() as file:
-        if await end_group(int(file.read() or 0), partial(try_lock, file)):
+        if await stop_group(int(file.read() or 0), partial(try_lock, file)):
             pid_file.unlink()
 
 
-def _new_pid_file(folder: Path) -> int:
-    folder.mkdir(exist_ok=True, mode=0o700)
-    descriptor = os.open(folder / secrets.token_hex(8), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+def _create_pid_file(directory: Path) -> int:
+    directory.mkdir(exist_ok=True, mode=0o700)
+    descriptor = os.open(directory / secrets.token_hex(8), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
     wait_for_lock(descriptor)
     return descriptor
 
 
-def _renumber(files: dict[int, int]) -> None:
-    for number, descriptor in files.items():
-        os.dup2(descriptor, number)
+def _remap_fds(fd_map: dict[int, int]) -> None:
+    for child_fd, descriptor in fd_map.items():
+        os.dup2(descriptor, child_fd)
 
 
-def _pipe_to(target: BinaryIO) -> int:
+def _open_forwarding_pipe(target: BinaryIO) -> int:
     """Return a pipe's write end that a thread forwards to `target`, shielding the writer from SIGPIPE."""
     read_end, write_end = os.pipe()
 

@@ -13,20 +13,20 @@ Result = TypeVar("Result")
 class RunningTasks(set["asyncio.Task[Any]"]):
     """Holds strong references to unfinished tasks, since the event loop keeps only weak ones."""
 
-    def spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
-        task = asyncio.create_task(work)
+    def spawn(self, coroutine: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
+        task = asyncio.create_task(coroutine)
         self.add(task)
         task.add_done_callback(self.discard)
         return task
 
 
-async def wait_for_event(event: asyncio.Event, longest_s: float) -> None:
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
     """Wait until the event is set. Return silently on timeout."""
     with suppress(TimeoutError):
-        async with timeout(longest_s):
+        async with timeout(timeout_s):
             await event.wait()
 
 
-async def first_of(*futures: "asyncio.Future[Any]", timeout_s: float | None = None) -> None:
+async def wait_for_first(*futures: "asyncio.Future[Any]", timeout_s: float | None = None) -> None:
     """Wait until any future is done or the timeout expires, without cancelling any of them."""
     await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

@@ -25,7 +25,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 Value = TypeVar("Value")
-Parameters = ParamSpec("Parameters")
+Params = ParamSpec("Params")
 _Job: TypeAlias = "tuple[Future[Any], Callable[[], Any]]"
 _Inbox: TypeAlias = "SimpleQueue[_Job | None]"
 
@@ -33,96 +33,96 @@ _MAX_IDLE_S = 5.0
 _SPARE_THREADS = 8 if sys.version_info[:2] == (3, 12) else 0
 
 
-class _Process:
+class _ProcessState:
     """Shutdown state shared by all pools. It is reset after a fork, since the child has none of the threads."""
 
     def __init__(self) -> None:
-        self.begin()
-        os.register_at_fork(after_in_child=self.begin)
-        atexit.register(self._end)
+        self.reset()
+        os.register_at_fork(after_in_child=self.reset)
+        atexit.register(self._on_exit)
 
-    def begin(self) -> None:
-        self.running: set[Future[Any]] = set()
-        self.closers: list[Callable[[], None]] = []
+    def reset(self) -> None:
+        self.running_jobs: set[Future[Any]] = set()
+        self.exit_callbacks: list[Callable[[], None]] = []
         self._watcher: threading.Thread | None = None
-        self.waits_until_s: float | None = None
-        self._spares = 0
-        self._free = threading.Semaphore(0)
-        self._for_spares: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self.exit_deadline_s: float | None = None
+        self._spare_count = 0
+        self._idle_spares = threading.Semaphore(0)
+        self._spare_queue: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
-    def _end(self) -> None:
+    def _on_exit(self) -> None:
         """Close whatever other `atexit` handlers left open, then wait so that exit does not interrupt running jobs."""
-        while self.closers:
-            self.closers.pop()()
-        left_s = None if self.waits_until_s is None else max(0, self.waits_until_s - time.monotonic())
-        wait(self.running.copy(), left_s)
+        while self.exit_callbacks:
+            self.exit_callbacks.pop()()
+        remaining_s = None if self.exit_deadline_s is None else max(0, self.exit_deadline_s - time.monotonic())
+        wait(self.running_jobs.copy(), remaining_s)
 
-    def watch_for_the_end(self) -> None:
+    def start_exit_watcher(self) -> None:
         """Emulate `atexit` in a `multiprocessing` child, which skips those handlers but joins non-daemon threads."""
-        processes = sys.modules.get("multiprocessing")
-        if self._watcher is None and processes is not None and processes.parent_process() is not None:
-            self._watcher = threading.Thread(target=self._end_after_all_threads, name="epochfence-end", daemon=False)
+        multiprocessing = sys.modules.get("multiprocessing")
+        if self._watcher is None and multiprocessing is not None and multiprocessing.parent_process() is not None:
+            self._watcher = threading.Thread(target=self._watch_for_exit, name="epochfence-end", daemon=False)
             with suppress(RuntimeError):
                 self._watcher.start()
 
-    def _end_after_all_threads(self) -> None:
-        def is_awaited(thread: threading.Thread) -> bool:
+    def _watch_for_exit(self) -> None:
+        def blocks_exit(thread: threading.Thread) -> bool:
             return thread.is_alive() and not thread.daemon and thread is not self._watcher
 
-        while thread := next(filter(is_awaited, threading.enumerate()), None):
+        while thread := next(filter(blocks_exit, threading.enumerate()), None):
             thread.join()
-        self._end()
+        self._on_exit()
 
-    def keep_spares(self) -> None:
+    def start_spares(self) -> None:
         with suppress(RuntimeError):
-            while self._spares < _SPARE_THREADS:
-                threading.Thread(target=self._be_spare, name="epochfence-spare", daemon=True).start()
-                self._spares += 1
-                self._free.release()
+            while self._spare_count < _SPARE_THREADS:
+                threading.Thread(target=self._run_spare, name="epochfence-spare", daemon=True).start()
+                self._spare_count += 1
+                self._idle_spares.release()
 
-    def _be_spare(self) -> None:
+    def _run_spare(self) -> None:
         while True:
-            self._for_spares.get()()
-            self._free.release()
+            self._spare_queue.get()()
+            self._idle_spares.release()
 
-    def start(self, target: Callable[[], None], name: str) -> None:
+    def start_thread(self, target: Callable[[], None], name: str) -> None:
         """Run `target` in a new thread, or in a spare one during shutdown. Raise RuntimeError if both fail."""
         try:
             threading.Thread(target=target, name=name, daemon=True).start()
         except RuntimeError as error:
-            if not _is_at_exit(error) or not self._free.acquire(blocking=False):
+            if not _is_shutdown_error(error) or not self._idle_spares.acquire(blocking=False):
                 raise
-            self._for_spares.put(target)
+            self._spare_queue.put(target)
 
 
-_process = _Process()
+_process_state = _ProcessState()
 
 
 def limit_wait_at_exit(seconds: float | None) -> None:
     """Set a deadline, `seconds` from now, after which exit no longer waits for running jobs. None removes it."""
-    _process.waits_until_s = None if seconds is None else time.monotonic() + seconds
+    _process_state.exit_deadline_s = None if seconds is None else time.monotonic() + seconds
 
 
-def keep_spare_threads() -> None:
+def start_spare_threads() -> None:
     """Pre-start the threads that pools may need during shutdown."""
-    _process.keep_spares()
+    _process_state.start_spares()
 
 
 @contextmanager
-def closed_at_the_end(close: Callable[[], None]) -> Iterator[None]:
+def close_at_exit(close: Callable[[], None]) -> Iterator[None]:
     """Call `close` if the program exits while this block is still active."""
     atexit.register(close)
-    _process.closers.append(close)
-    _process.watch_for_the_end()
+    _process_state.exit_callbacks.append(close)
+    _process_state.start_exit_watcher()
     try:
         yield
     finally:
         atexit.unregister(close)
         with suppress(ValueError):
-            _process.closers.remove(close)
+            _process_state.exit_callbacks.remove(close)
 
 
-def _is_at_exit(error: RuntimeError) -> bool:
+def _is_shutdown_error(error: RuntimeError) -> bool:
     return "shutdown" in str(error)
 
 
@@ -134,16 +134,16 @@ class ThreadPool(ThreadPoolExecutor):
     exits on `shutdown` or when the pool is garbage collected.
     """
 
-    def __init__(self, most_threads: int, name: str) -> None:
-        self._workers = _Workers(most_threads, name)
+    def __init__(self, max_threads: int, name: str) -> None:
+        self._workers = _Workers(max_threads, name)
         weakref.finalize(self, self._workers.close).atexit = False
 
     def submit(
-        self, work: Callable[Parameters, Value], /, *args: Parameters.args, **named: Parameters.kwargs
+        self, function: Callable[Params, Value], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> "Future[Value]":
         """Schedule the function. If no thread can be started, raise RuntimeError and never run it."""
         future: Future[Value] = Future()
-        self._workers.assign((future, partial(work, *args, **named)))
+        self._workers.assign((future, partial(function, *args, **kwargs)))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -190,18 +190,18 @@ class _Workers:
     def _start_thread(self) -> None:
         inbox: _Inbox = SimpleQueue()
         try:
-            _process.start(partial(self._serve, inbox), next(self._names))
+            _process_state.start_thread(partial(self._run_worker, inbox), next(self._names))
         except RuntimeError as error:
-            if not _is_at_exit(error) or not self._alive:
+            if not _is_shutdown_error(error) or not self._alive:
                 raise
         else:
             self._alive.add(inbox)
             self._idle.append(inbox)
 
-    def _serve(self, inbox: _Inbox) -> None:
-        release = partial(self._release, inbox)
+    def _run_worker(self, inbox: _Inbox) -> None:
+        release_worker = partial(self._release_worker, inbox)
         while (job := self._wait_for_job(inbox)) is not None:
-            _run(*job, release)
+            _run_job(*job, release_worker)
             del job  # an idle thread must not keep the job's objects alive
         with self._lock:
             self._alive.discard(inbox)
@@ -218,7 +218,7 @@ class _Workers:
                 return None
         return inbox.get()
 
-    def _release(self, inbox: _Inbox) -> None:
+    def _release_worker(self, inbox: _Inbox) -> None:
         """Give the worker the next queued job, or mark it idle."""
         with self._lock:
             if self._backlog:
@@ -230,18 +230,18 @@ class _Workers:
                 inbox.put(None)
 
 
-def _run(future: "Future[Any]", work: Callable[[], Any], release: Callable[[], None]) -> None:
+def _run_job(future: "Future[Any]", function: Callable[[], Any], release_worker: Callable[[], None]) -> None:
     if not future.set_running_or_notify_cancel():
-        release()
+        release_worker()
         return
-    _process.running.add(future)
+    _process_state.running_jobs.add(future)
     try:
-        tell = partial(future.set_result, work())
+        resolve_future = partial(future.set_result, function())
     except BaseException as error:  # noqa: BLE001 - the future raises it
-        tell = partial(future.set_exception, error)
+        resolve_future = partial(future.set_exception, error)
     # Free the worker before resolving the future, so that the caller's next job can reuse it.
-    release()
-    _process.running.discard(future)
-    tell()
+    release_worker()
+    _process_state.running_jobs.discard(future)
+    resolve_future()
     # Avoid a reference cycle through the exception's traceback, which holds this frame.
-    del tell, future, work
+    del resolve_future, future, function

@@ -17,15 +17,15 @@ from epochfence.system.django_connections import close_old_connections
 from epochfence.system.thread_pool import ThreadPool
 
 Value = TypeVar("Value")
-Parameters = ParamSpec("Parameters")
+Params = ParamSpec("Params")
 
 _MAX_THREADS = 256
 
-DEPTH: ContextVar[int] = ContextVar("epochfence_depth", default=0)
+NESTING_DEPTH: ContextVar[int] = ContextVar("epochfence_depth", default=0)
 """How many user functions, each running in one of these threads, enclose the current code."""
 
 
-class Threads:
+class ThreadRunner:
     """Runs functions in a thread pool for asyncio callers. The pool is recreated after a fork."""
 
     def __init__(self, name: str, max_threads: int = _MAX_THREADS) -> None:
@@ -37,13 +37,13 @@ class Threads:
     def _make_pool(self) -> None:
         self.pool = ThreadPool(self._max_threads, self._name)
 
-    def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
+    def start(self, function: Callable[[], Value]) -> "asyncio.Future[Value]":
         """Run the function with the current context variables. Raise ClusterError if no thread can be started."""
         with starting_a_thread():
-            return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, work)
+            return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, function)
 
 
-class UserThreads(Threads):
+class UserCodeRunner(ThreadRunner):
     """An unbounded runner for user functions, which must start as soon as the caller has checked that they may.
 
     To limit concurrency, acquire a `Bulkhead` slot before that check.
@@ -52,38 +52,38 @@ class UserThreads(Threads):
     def __init__(self, name: str) -> None:
         super().__init__(name, max_threads=sys.maxsize)
 
-    def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
+    def start(self, function: Callable[[], Value]) -> "asyncio.Future[Value]":
         """Start the function immediately, recycling Django connections around it as a web request would."""
-        return super().start(partial(_run_as_request, work))
+        return super().start(partial(_run_user_code, function))
 
 
-def _run_as_request(work: Callable[[], Value]) -> Value:
-    DEPTH.set(DEPTH.get() + 1)
+def _run_user_code(function: Callable[[], Value]) -> Value:
+    NESTING_DEPTH.set(NESTING_DEPTH.get() + 1)
     close_old_connections()
     try:
-        return work()
+        return function()
     finally:
         close_old_connections()
 
 
-_client_threads = Threads("epochfence-client")
+_client_threads = ThreadRunner("epochfence-client")
 """For internal blocking I/O: journals, local databases and cluster requests."""
-digest_threads = Threads("epochfence-digest", max_threads=4)
+digest_threads = ThreadRunner("epochfence-digest", max_threads=4)
 """For slow hashing of secrets. Kept small, because each hash uses a core and 4 MiB."""
-callback_threads = UserThreads("epochfence-callback")
+callback_threads = UserCodeRunner("epochfence-callback")
 """For undos, lookups, alert callbacks, and the unfenced functions that a `ToolLoop` calls."""
 
 
-async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
+async def run_in_thread(function: Callable[Params, Value], *args: Params.args, **kwargs: Params.kwargs) -> Value:
     """Like `asyncio.to_thread`, but in the internal pool. Raise ClusterError if no thread can be started."""
-    running = _client_threads.start(partial(work, *args, **named))
+    future = _client_threads.start(partial(function, *args, **kwargs))
     try:
-        return await running
+        return await future
     finally:
         # A CancelledError's traceback holds this frame, and would keep the undelivered result alive.
-        del running
+        del future
 
 
 def is_client_pool(executor: object) -> bool:
     """Return whether the executor is one of this module's three pools, which never run fenced tools."""
-    return any(executor is each.pool for each in (_client_threads, digest_threads, callback_threads))
+    return any(executor is runner.pool for runner in (_client_threads, digest_threads, callback_threads))

@@ -8,8 +8,8 @@ from typing import TypeVar
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-_CHUNK = 32
-_SLICE_S = 0.0003
+_CHUNK_SIZE = 32
+_MIN_SLICE_S = 0.0003
 
 
 async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]) -> list[Result]:
@@ -18,12 +18,12 @@ async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]
     Each slice lasts at least as long as the preceding yield did, so a busy loop cannot starve this work.
     """
     results = []
-    slice_ends_s = time.perf_counter() + _SLICE_S
-    for start in range(0, len(items), _CHUNK):
-        if start and time.perf_counter() >= slice_ends_s:
-            paused_s = await _pause()
-            slice_ends_s = time.perf_counter() + max(_SLICE_S, paused_s)
-        results.append(function(items[start : start + _CHUNK]))
+    slice_deadline_s = time.perf_counter() + _MIN_SLICE_S
+    for start in range(0, len(items), _CHUNK_SIZE):
+        if start and time.perf_counter() >= slice_deadline_s:
+            yielded_s = await _yield_to_loop()
+            slice_deadline_s = time.perf_counter() + max(_MIN_SLICE_S, yielded_s)
+        results.append(function(items[start : start + _CHUNK_SIZE]))
     return results
 
 
@@ -34,8 +34,8 @@ async def map_items(function: Callable[[Item], Result], items: list[Item]) -> li
     return results
 
 
-async def _pause() -> float:
+async def _yield_to_loop() -> float:
     """Let other tasks run, and return the elapsed seconds."""
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     await asyncio.sleep(0)
-    return time.perf_counter() - began_s
+    return time.perf_counter() - start_s

@@ -25,7 +25,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
-from epochfence.system.abandoned_tasks import stop_if_abandoned
+from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.testing.endless_undos import EndlessUndos
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
@@ -267,7 +267,7 @@ class MemoryConnection(LogReader):
         """Append an event and return its position."""
         if self._closed:
             raise ConnectionClosedError()
-        stop_if_abandoned()
+        raise_if_abandoned()
         await asyncio.sleep(0)  # other tasks run meanwhile, as on a network
         place = self._cluster.append(event)
         self._written[place.topic, place.partition] = place.offset

@@ -25,7 +25,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
 from epochfence.system.annotations import wraps
-from epochfence.system.backoff import backoffs
+from epochfence.system.backoff import backoff_delays
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster
 
@@ -143,7 +143,7 @@ class MemoryFence(Fence):
 
     async def _wait_until_settled(self) -> None:
         """Wait for all pending undos. A normal fence may defer them to its next start, but a test has none."""
-        delays_s = backoffs(0.01, 0.25)
+        delays_s = backoff_delays(0.01, 0.25)
         while any(map(self._is_unsettled, self.cluster.records())):
             await asyncio.sleep(next(delays_s))
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from epochfence.errors import ClusterError, UsageError, install_command
-from epochfence.system.backoff import backoffs
+from epochfence.system.backoff import backoff_delays
 from epochfence.system.bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Registry:
             return None
         if schema_id in self._known:
             return self._known[schema_id]
-        for wait_ms in backoffs(self._first_wait_ms, self._longest_wait_ms):
+        for wait_ms in backoff_delays(self._first_wait_ms, self._longest_wait_ms):
             found, text, why = self._ask(schema_id)
             if why is None:
                 break

@@ -19,7 +19,7 @@ def small_pools(size):
         yield
         return
     with (
-        mock.patch.object(bulkhead, "THREADS_OF_A_TOOL", size),
+        mock.patch.object(bulkhead, "MAX_THREADS_PER_TOOL", size),
         mock.patch.object(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
     ):

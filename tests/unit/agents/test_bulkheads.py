@@ -16,7 +16,7 @@ from tests.support.logs.shop import Shop
 
 @pytest.fixture(autouse=True)
 def one_thread(monkeypatch):
-    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 1)
+    monkeypatch.setattr(bulkhead, "MAX_THREADS_PER_TOOL", 1)
 
 
 class Stall:

@@ -13,7 +13,7 @@ from epochfence.clients.outcomes import Committed, Compensated, Compensating, Es
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Compensation, Result, Timeout
 from epochfence.protocol.vocabulary import Cause
-from epochfence.system.bulkhead import THREADS_OF_A_TOOL
+from epochfence.system.bulkhead import MAX_THREADS_PER_TOOL
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -254,7 +254,7 @@ async def test_a_rate_limited_request_waits_for_a_thread_only_within_max_timeout
     replica = await fleet.replica(**FINISH)
     fleet.tool.replies = [replace(REFUSES, error=rate_limit)]
     caller = await replica.start("a", execute=book_in_thread, needs_thread=True)
-    for _ in range(THREADS_OF_A_TOOL):
+    for _ in range(MAX_THREADS_PER_TOOL):
         asyncio.get_running_loop().call_at(
             busy_until_s, replica.calls._services.thread_slots.request("book", 0).release
         )

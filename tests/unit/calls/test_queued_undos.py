@@ -165,7 +165,7 @@ async def test_a_compensators_plain_function_needs_no_thread_of_the_tools(shop):
 
 
 def test_hung_threads_make_the_next_undo_wait_before_its_slot(monkeypatch):
-    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 2)
+    monkeypatch.setattr(bulkhead, "MAX_THREADS_PER_TOOL", 2)
 
     async def main():
         slots, released, entered = UndoSlots(concurrency=1), threading.Event(), []

@@ -300,7 +300,7 @@ def test_a_plain_tool_that_waited_for_a_thread_until_its_deadline_is_not_begun(
 ) -> None:
     begun: list[str] = []
     may_end = threading.Event()
-    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 1)
+    monkeypatch.setattr(bulkhead, "MAX_THREADS_PER_TOOL", 1)
 
     def slow(tool_run: ToolRun) -> None:
         begun.append(tool_run.call_id)

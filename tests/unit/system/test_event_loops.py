@@ -6,7 +6,7 @@ import inspect
 import pytest
 
 from epochfence.clients.blocking import event_loop
-from epochfence.system.event_loops import running_loop, wait_for_coroutine
+from epochfence.system.event_loops import find_running_loop, wait_for_coroutine
 
 
 class ClosedError(Exception):
@@ -14,13 +14,13 @@ class ClosedError(Exception):
 
 
 async def own_loop():
-    return running_loop()
+    return find_running_loop()
 
 
 def test_the_work_runs_in_the_other_loop():
     with event_loop() as loop:
         assert wait_for_coroutine(own_loop(), loop, closed_error=ClosedError) is loop
-    assert running_loop() is None
+    assert find_running_loop() is None
 
 
 def test_an_error_of_the_work_is_not_taken_for_a_closed_loop():

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from epochfence.system.detached import read_report, start_module
+from epochfence.system.detached import read_startup_report, start_module
 from epochfence.system.files import replace_file
-from epochfence.system.locks import folder_locked, try_lock
+from epochfence.system.locks import lock_directory, try_lock
 
 
 def rights_of(path):
@@ -38,7 +38,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
 
 def test_a_locked_folder_is_free_again_after_the_block(tmp_path):
     other = os.open(tmp_path, os.O_RDONLY)
-    with folder_locked(tmp_path):
+    with lock_directory(tmp_path):
         assert not try_lock(other)
     assert try_lock(other)
     os.close(other)
@@ -48,9 +48,9 @@ def test_a_report_ends_when_its_last_writer_has_closed_the_pipe(tmp_path):
     (tmp_path / "this.py").write_text("print('a file in the working directory')")
     reader, writer = os.pipe()
     with pytest.raises(TimeoutError):
-        read_report(reader, 0)
-    process = start_module("this", [], inherited=(), stdout=writer, stderr=subprocess.DEVNULL, cwd=str(tmp_path))
+        read_startup_report(reader, 0)
+    process = start_module("this", [], pass_fds=(), stdout=writer, stderr=subprocess.DEVNULL, cwd=str(tmp_path))
     os.close(writer)
-    assert read_report(reader, 60).startswith("The Zen of Python")
+    assert read_startup_report(reader, 60).startswith("The Zen of Python")
     assert process.wait() == 0
     os.close(reader)

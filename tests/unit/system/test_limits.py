@@ -2,13 +2,13 @@
 
 from itertools import islice
 
-from epochfence.system.backoff import backoff, backoffs
+from epochfence.system.backoff import backoff_delay, backoff_delays
 from epochfence.system.bounded_dict import BoundedDict
 
 
 def test_a_backoff_doubles_up_to_its_cap_however_long_it_fails():
-    assert list(islice(backoffs(100, 500), 5)) == [100, 200, 400, 500, 500]
-    assert backoff(10**9, 0.1, 5.0) == 5.0
+    assert list(islice(backoff_delays(100, 500), 5)) == [100, 200, 400, 500, 500]
+    assert backoff_delay(10**9, 0.1, 5.0) == 5.0
 
 
 def test_a_bounded_dict_drops_the_entry_that_was_written_longest_ago():

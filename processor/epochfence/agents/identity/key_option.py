@@ -9,7 +9,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
 from epochfence.errors import UsageError
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import get_signature
 
 KeyOption = str | tuple[str, ...] | ArgumentsCallback
 
@@ -59,5 +59,5 @@ def validate_key_option(tool: FencedTool) -> None:
 def _get_first_parameter(function: ArgumentsCallback | None) -> str:
     if function is not None and not isinstance(function, NamedKey):
         with suppress(ValueError):  # some functions in C have no signature
-            return next(iter(signature_of(function).parameters), "")
+            return next(iter(get_signature(function).parameters), "")
     return ""

@@ -22,7 +22,7 @@ from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
 from epochfence.logger import Log
-from epochfence.system.event_loops import running_loop
+from epochfence.system.event_loops import find_running_loop
 
 log = Log()
 
@@ -116,7 +116,7 @@ class TransactionBlock:
         self._exit_scope(error)
         if self._transaction.is_repeated:
             return
-        if error is not None and running_loop() is self._core.owner.loop:
+        if error is not None and find_running_loop() is self._core.owner.loop:
             # The garbage collector can close an abandoned generator on the fence's own loop, which must not block.
             self._transaction.abort(error)
             return

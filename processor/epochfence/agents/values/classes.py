@@ -6,7 +6,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any, NamedTuple, cast, get_args, get_type_hints
 from weakref import WeakValueDictionary
 
-from epochfence.system.annotations import written_annotations
+from epochfence.system.annotations import get_raw_annotations
 
 NO_DEFAULT: Any = MISSING
 DYNAMIC_DEFAULT: Any = object()
@@ -71,7 +71,7 @@ def _get_hints(cls: type) -> dict[str, Any]:
     try:
         return get_type_hints(cls)
     except Exception:  # noqa: BLE001 - an annotation is any expression
-        return written_annotations(cls)
+        return get_raw_annotations(cls)
 
 
 def _get_model_default(field: Any) -> Any:

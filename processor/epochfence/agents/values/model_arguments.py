@@ -12,7 +12,7 @@ from inspect import Parameter
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 
 from epochfence.agents.values.serialization import resolve_annotation
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import get_signature
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -29,7 +29,7 @@ def validate_arguments(
     function: Callable[..., Any], raw_arguments: Mapping[str, Any], *, validate: bool | None
 ) -> dict[str, Any]:
     """Return the converted arguments. `validate=True` rejects every invalid value; False skips conversion."""
-    signature = signature_of(function)
+    signature = get_signature(function)
     try:
         signature.bind(**raw_arguments)
     except TypeError as error:

@@ -16,7 +16,7 @@ from epochfence.agents.values.classes import get_class_fields, is_secret, iter_c
 from epochfence.agents.values.context_parameters import declares_context, is_context
 from epochfence.agents.values.serialization import StoredValue, ValueCodec
 from epochfence.clients.bodies import NoBodyError, as_bytes
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import get_signature
 
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _MAX_DEFAULT_BYTES = 4096
@@ -33,7 +33,7 @@ class ToolParameters:
     def __init__(self, function: Callable[..., Any], unlogged: frozenset[str]) -> None:
         self._function = function
         self._unlogged = unlogged
-        self.signature = signature_of(function)
+        self.signature = get_signature(function)
         declared = self.signature.parameters.values()
         self.codecs = {name: ValueCodec(function, name) for name in (*self.signature.parameters, "return")}
         self.untyped_codec = ValueCodec(function, "")

@@ -34,7 +34,7 @@ from epochfence.agents.values.differences import Difference, iter_differences
 from epochfence.agents.values.type_tags import compute_type_tag, matches_type_tag
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import UsageError
-from epochfence.system.annotations import written_annotations
+from epochfence.system.annotations import get_raw_annotations
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -263,7 +263,7 @@ def _is_strictly_equal(left: Any, right: Any) -> bool:
 def resolve_annotation(function: Callable[..., Any], name: str) -> Any:
     """Return the annotation of a parameter or of "return", or Any if it is missing or unresolvable."""
     function = unwrap(function)
-    declared = written_annotations(function).get(name, Parameter.empty)
+    declared = get_raw_annotations(function).get(name, Parameter.empty)
     if declared is Parameter.empty:
         return Any
     try:
@@ -296,7 +296,7 @@ class ValueCodec:
 
     @cached_property
     def is_annotated(self) -> bool:
-        declared = written_annotations(unwrap(self._function)).get(self._name, Any)
+        declared = get_raw_annotations(unwrap(self._function)).get(self._name, Any)
         return declared not in (Any, object, "Any", "object", "typing.Any")
 
     @cached_property

@@ -29,7 +29,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 
 log = Log()
 
@@ -119,7 +119,7 @@ def finish_options(tool: Tool) -> FinishOptions:
 def compute_backoff_ms(tool: Tool, retry_count: int) -> int:
     """Return the exponential backoff before the next lookup or attempt."""
     max_backoff_ms = min((tool.timeout_ms + tool.settle_ms) // _MIN_LOOKUPS, _MAX_BACKOFF_MS)
-    return backoff(retry_count, _INITIAL_BACKOFF_MS, max(max_backoff_ms, _INITIAL_BACKOFF_MS))
+    return backoff_delay(retry_count, _INITIAL_BACKOFF_MS, max(max_backoff_ms, _INITIAL_BACKOFF_MS))
 
 
 def retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | None) -> int:

@@ -41,7 +41,7 @@ from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
-from epochfence.system.bulkhead import Slot
+from epochfence.system.bulkhead import ThreadSlot
 
 _OUTCOME_BY_ACTION = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
 _NEVER_MS = 2**62
@@ -89,7 +89,7 @@ class RetryLoop:
         """This caller started an attempt while another process held a lease. That process may still succeed."""
         self._has_result = False
         self._is_cancelled = False
-        self._next_slot: Slot | None = None
+        self._next_slot: ThreadSlot | None = None
         """The slot for a retry that is due."""
         self._wait_timeout: TimeLimit | None = None
         """The timeout of the current wait. `_wake` expires it early."""
@@ -377,7 +377,7 @@ class RetryLoop:
 
     # ---- attempts ----------------------------------------------------------------------------------------------------
 
-    def _spawn_attempt(self, attempt: Coroutine[Any, Any, None], slot: Slot | None) -> None:
+    def _spawn_attempt(self, attempt: Coroutine[Any, Any, None], slot: ThreadSlot | None) -> None:
 
         async def run_in_slot() -> None:
             try:

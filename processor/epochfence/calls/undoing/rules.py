@@ -20,7 +20,7 @@ from typing import NamedTuple
 from epochfence.call_view.progress import CallProgress
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.tries import LEGACY_UNDO_BARRIER
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 
 _MIN_STAGE_GAP_MS = 5_000
 _RETRY_INITIAL_MS = 500
@@ -175,4 +175,4 @@ def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
         return 0
     cap_ms = _RETRY_MAX_MS if call.is_escalated else min(timeout_ms, _RETRY_MAX_MS)
     failing_ms = max(call.last_failed_at_ms - call.first_failed_at_ms, 0)
-    return backoff(call.undo_failures - 1, _RETRY_INITIAL_MS, min(cap_ms, failing_ms + _RETRY_INITIAL_MS))
+    return backoff_delay(call.undo_failures - 1, _RETRY_INITIAL_MS, min(cap_ms, failing_ms + _RETRY_INITIAL_MS))

@@ -35,8 +35,8 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
-from epochfence.system.abandoned_tasks import stop_if_abandoned
-from epochfence.system.threads import in_thread
+from epochfence.system.abandoned_tasks import raise_if_abandoned
+from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_items
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
 from epochfence.wire.routing import key_of, partition_of
@@ -282,7 +282,7 @@ class FileConnection(LogConnection):
         for _ in range(_MAX_CONNECT_ATTEMPTS):
             self._deferred_decisions = []
             self._handshake = loop.create_future()
-            connection = await in_thread(connect_to_processor, self._path, self._options)
+            connection = await run_in_thread(connect_to_processor, self._path, self._options)
             _sockets.add(connection)
             self._transport, self._socket = await loop.create_unix_connection(
                 partial(_ProcessorSocket, self._handle_message), sock=connection
@@ -416,7 +416,7 @@ class FileConnection(LogConnection):
         Raises ClusterError if the write fails, in which case the event may still be in the log.
         """
         self._require_open()
-        stop_if_abandoned()
+        raise_if_abandoned()
         base_topic = TOPIC_OF_EVENT[type(event)]
         topic = self.prefix + base_topic
         key, value = encode_record(event, self.prefix)
@@ -532,7 +532,7 @@ class FileConnection(LogConnection):
 
     async def _read_file(self, query: Callable[[LogFile], Returned]) -> Returned:
         """Run a function on the file, in a thread."""
-        return await in_thread(_with_open_file, self._path, self.prefix, query)
+        return await run_in_thread(_with_open_file, self._path, self.prefix, query)
 
     async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
         row = await self._fetch_row(partition, "decisions", seq - 1)  # a file has no gaps in its offsets

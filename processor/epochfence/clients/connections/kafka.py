@@ -55,9 +55,9 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
-from epochfence.system.abandoned_tasks import stop_if_abandoned
+from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.system.thread_pool import ThreadPool
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_chunks, map_items
 from epochfence.wire.codec import OutputDecoder, frame
 
@@ -196,7 +196,7 @@ class KafkaConnection(LogConnection):
 
         Raises ClusterError if no acknowledgement arrives, in which case the event may still have been written.
         """
-        stop_if_abandoned()
+        raise_if_abandoned()
         if not self._inputs.is_write_verified(type(event)):
             await self.require_right_to_write(type(event))
         outgoing = self._inputs.build_record(event)
@@ -390,7 +390,7 @@ class KafkaConnection(LogConnection):
     async def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
         """Like `read`, but omit most decisions about tools whose names do not start with `tool_prefix`."""
         self._require_open()
-        first_offsets, end_offsets = await in_thread(self._read_bounds)
+        first_offsets, end_offsets = await run_in_thread(self._read_bounds)
         positions = {partition: start.get(partition, offset) for partition, offset in first_offsets.items()}
         lagging = {partition for partition, offset in positions.items() if offset < end_offsets[partition]}
         topic = self._topic_metadata.decisions_topic
@@ -488,12 +488,12 @@ class KafkaConnection(LogConnection):
 
     async def archived_to(self) -> Mapping[int, int]:
         """Fetch each partition's first offset in `decisions`, or an empty mapping if the log has no archive."""
-        archive_dir = await in_thread(
+        archive_dir = await run_in_thread(
             fetch_archive_directory, self._admin, reader_config(self._settings, self._bootstrap), self._topic_metadata
         )
         if archive_dir is None:
             return {}
-        first_offsets, _ = await in_thread(self._read_bounds)
+        first_offsets, _ = await run_in_thread(self._read_bounds)
         return first_offsets
 
     def share(self, group: str, positions_of: OffsetLoader) -> KafkaGroupReader:
@@ -573,7 +573,7 @@ class KafkaConnection(LogConnection):
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """Read the calls that match the predicate `wanted` from the epoch table."""
-        return await in_thread(self._read_calls, wanted)
+        return await run_in_thread(self._read_calls, wanted)
 
     def _read_calls(self, predicate: Callable[[CallRecord], bool]) -> list[CallRecord]:
         partitions = read_table(self._settings, self._bootstrap, predicate=predicate)

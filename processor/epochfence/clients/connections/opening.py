@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.system.lazy_types import lazy_type
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection
@@ -50,7 +50,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
         asyncio.run(main())
     """
-    resolved_settings, address = await in_thread(_resolve_settings, settings)
+    resolved_settings, address = await run_in_thread(_resolve_settings, settings)
     # This import does not block the event loop: `_resolve_settings` has already loaded the module in a thread.
     from epochfence.log.choice import format_log_options
 
@@ -61,7 +61,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
             connection.log_options = format_log_options(resolved_settings, address)
             yield connection
     else:
-        async with await in_thread(_connect_to_kafka, resolved_settings, address) as kafka_connection:
+        async with await run_in_thread(_connect_to_kafka, resolved_settings, address) as kafka_connection:
             kafka_connection.log_options = format_log_options(resolved_settings, address)
             yield kafka_connection
 

@@ -44,7 +44,7 @@ from epochfence.log.file.sqlite_side_files import (
     is_deleted_wal_in_use,
 )
 from epochfence.logger import Log
-from epochfence.system.locks import folder_locked
+from epochfence.system.locks import lock_directory
 
 log = Log()
 
@@ -215,7 +215,7 @@ class _JournalConnection:
         if self.is_intact():
             return
         if self._is_connected and Path(self._path).exists():
-            with folder_locked(Path(self._path).parent):  # the files themselves may be gone
+            with lock_directory(Path(self._path).parent):  # the files themselves may be gone
                 self._recover_deleted_wal()
                 self._disconnect()
                 self._require_usable_file()

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 log = Log()
 
@@ -79,7 +79,7 @@ class BatchWriter(Generic[Item, Value]):
         delays = retry_delays_s()
         while True:
             try:
-                return await in_thread(self._write, items)
+                return await run_in_thread(self._write, items)
             except ClusterError as error:
                 if self._closing.is_set():
                     raise

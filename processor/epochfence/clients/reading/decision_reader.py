@@ -14,7 +14,7 @@ from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionF
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.lazy_types import lazy_type
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
@@ -181,7 +181,7 @@ async def _run_in_thread_shielded(
     function: Callable[Parameters, Value], *args: Parameters.args, **kwargs: Parameters.kwargs
 ) -> Value:
     """Run a function in a thread, and wait for it even if cancelled, so that no transaction outlives its caller."""
-    task = asyncio.ensure_future(in_thread(function, *args, **kwargs))
+    task = asyncio.ensure_future(run_in_thread(function, *args, **kwargs))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

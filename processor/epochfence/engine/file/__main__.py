@@ -7,7 +7,7 @@ processor lock.
 import os
 import sys
 
-from epochfence.system.gc_tuning import spare_the_collector
+from epochfence.system.gc_tuning import reduce_gc_frequency
 
 
 def main() -> None:
@@ -16,7 +16,7 @@ def main() -> None:
         # Exit immediately, so that a client that waits for all its children does not wait for the processor.
         os._exit(0)
     # Called first, so that it also speeds up the imports.
-    spare_the_collector()
+    reduce_gc_frequency()
     from epochfence.engine.file.background import run_in_background
 
     path, lock_fd, options = sys.argv[1:]

@@ -27,7 +27,7 @@ from types import FrameType
 
 from epochfence.errors import ClusterError, FencedError, LogError, UsageError
 from epochfence.logger import Log
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 
 log = Log()
 
@@ -163,7 +163,7 @@ class _WorkerProcess:
 
     def _schedule_restart(self, now: float, initial_s: float, max_s: float) -> float:
         """Schedule the next start with exponential backoff, and return the delay in seconds."""
-        delay_s = backoff(self._failures, initial_s, max_s)
+        delay_s = backoff_delay(self._failures, initial_s, max_s)
         self._failures += 1
         self._next_start_at = now + delay_s
         return delay_s

@@ -66,7 +66,7 @@ from epochfence.log.kafka.topic_facts import fetch_min_message_limit, fetch_topi
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
 
@@ -551,7 +551,7 @@ class Worker:
         self._unverified |= self._transactions.last_written_partitions & self._tasks.keys()
         self._metrics.health.on_unverified(self._unverified)
         if self._consecutive_aborts > 1:
-            time.sleep(backoff(self._consecutive_aborts, 0.05, _MAX_ABORT_BACKOFF_S))
+            time.sleep(backoff_delay(self._consecutive_aborts, 0.05, _MAX_ABORT_BACKOFF_S))
         self._rewind(self._tasks.values())
 
     def _verify_after_abort(self) -> None:

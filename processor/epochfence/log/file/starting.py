@@ -20,7 +20,7 @@ from epochfence.log.file.messages import MessageParser, rebuild_error
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import call_with_socket_path, open_socket, to_file_address
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.system.detached import read_report, start_module
+from epochfence.system.detached import read_startup_report, start_module
 
 PROCESSOR_MODULE = "epochfence.engine.file"
 READY = "ready"
@@ -95,7 +95,7 @@ def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
             launcher = start_module(
                 PROCESSOR_MODULE,
                 [str(path), str(lock_fd), options.to_json()],
-                inherited=(lock_fd,),
+                pass_fds=(lock_fd,),
                 stdout=subprocess.DEVNULL,
                 stderr=writer,
                 cwd="/",
@@ -112,7 +112,7 @@ def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
         finally:
             os.close(writer)
         try:
-            report = read_report(reader, _START_TIMEOUT_S)
+            report = read_startup_report(reader, _START_TIMEOUT_S)
         except TimeoutError:
             raise ClusterError(f"the processor was not ready within {_START_TIMEOUT_S:.0f} s") from None
         # The launcher exits once it has detached the processor.

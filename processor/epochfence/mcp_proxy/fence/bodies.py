@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 from epochfence.wire.jsonl import canonical_json
 
 UNREFERENCED_RETENTION_S = 40 * 24 * 3600
@@ -50,7 +50,7 @@ class BodyStore:
                 reference = self._directory / f"{digest}.{hashlib.sha256(call_id.encode()).hexdigest()[:16]}"
                 # Never fail the call over this. An unreferenced file is deleted by age instead.
                 with suppress(OSError):
-                    await in_thread(reference.write_text, json.dumps([self._log_id, call_id]))
+                    await run_in_thread(reference.write_text, json.dumps([self._log_id, call_id]))
 
     async def delete_expired(
         self, is_unfinished: Callable[[str], bool], is_retained: Callable[[str], Awaitable[bool]]
@@ -59,13 +59,13 @@ class BodyStore:
 
         Each `is_retained` query writes an event. Finished calls expire in order, so stop at the first retained one.
         """
-        for mtime_s, reference, log_id, call_id in await in_thread(self._scan_references):
+        for mtime_s, reference, log_id, call_id in await run_in_thread(self._scan_references):
             # Keep recent files of another log, because the config may switch back to it.
             if is_unfinished(call_id) or (log_id != self._log_id and mtime_s > time.time() - UNREFERENCED_RETENTION_S):
                 continue
             if await is_retained(call_id):
                 break
-            await in_thread(self._delete_reference, reference, mtime_s)
+            await run_in_thread(self._delete_reference, reference, mtime_s)
 
     def _scan_references(self) -> list[_BodyReference]:
         """Return all references, oldest first, and delete old unreferenced files."""
@@ -105,7 +105,7 @@ class BodyStore:
         encoded = try_encode_canonical(body)
         if encoded is not None and len(encoded) * expansion_factor <= self._max_bytes and _DIGEST_KEY not in body:
             return encoded
-        return await in_thread(self._store_in_file, body)
+        return await run_in_thread(self._store_in_file, body)
 
     def _store_in_file(self, body: dict[str, Any]) -> bytes:
         """Write the body to its file, and return the stub."""

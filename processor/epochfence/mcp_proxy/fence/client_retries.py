@@ -25,7 +25,7 @@ from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import RecipientTracker, may_be_same_client
 from epochfence.mcp_proxy.transport.messages import parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.system.tasks import first_of
+from epochfence.system.tasks import wait_for_first
 
 log = Log()
 
@@ -104,7 +104,7 @@ class FinishingCoordinator:
         # Only a retry defers the original's cancellation.
         original_call = self.running.get(original) if self._compare_with_original(repeat, original).is_retry else None
         with repeat.waiting_as_repeat(original_call):
-            await first_of(original.outcome_ready, repeat.reply, timeout_s=timeout_s)
+            await wait_for_first(original.outcome_ready, repeat.reply, timeout_s=timeout_s)
 
     def _apply_repeat_action(
         self, repeat: FinishingCall, original: Delivery, original_call: FinishingCall | None, comparison: RepeatedCall
@@ -167,14 +167,14 @@ class FinishingCoordinator:
             record_task = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._reply_if_remote_repeat, call, record_task)
         try:
-            await first_of(runtime_task, call.started)
+            await wait_for_first(runtime_task, call.started)
             if not call.started.done():
                 call.send_reply(call.build_reply(runtime_task.result(), self._read_body))
                 return
-            await first_of(call.server_wait_done, timeout_s=call.tool.max_timeout_s)
+            await wait_for_first(call.server_wait_done, timeout_s=call.tool.max_timeout_s)
             if not call.server_wait_done.done():
                 self._reply_still_running(call)
-                await first_of(call.server_wait_done)
+                await wait_for_first(call.server_wait_done)
             self._report_outcome(call, await _wait_for_decision(call, runtime_task))
         finally:
             del self.running[call.delivery]
@@ -272,9 +272,9 @@ async def _wait_for_decision(call: FinishingCall, runtime_task: "asyncio.Future[
         and call.runtime_call is not None
         and not (call.has_succeeded or call.had_no_effect)
     ):
-        await first_of(runtime_task, timeout_s=max(call.settle_s, DECISION_TIMEOUT_S))
+        await wait_for_first(runtime_task, timeout_s=max(call.settle_s, DECISION_TIMEOUT_S))
         call.runtime_call.stop_waiting()
-    await first_of(runtime_task, timeout_s=DECISION_TIMEOUT_S)
+    await wait_for_first(runtime_task, timeout_s=DECISION_TIMEOUT_S)
     if not runtime_task.done() or runtime_task.cancelled():
         return None
     if (error := runtime_task.exception()) is not None:

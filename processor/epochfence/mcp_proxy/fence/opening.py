@@ -32,7 +32,7 @@ from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.system.tasks import RunningTasks, first_of
+from epochfence.system.tasks import RunningTasks, wait_for_first
 from epochfence.wire.jsonl import canonical_json
 
 _LEDGER_EXPANSION_FACTOR = 6
@@ -183,7 +183,7 @@ class CallOpener:
         if call.tool.in_doubt == "undo":
             return await self._run_tool(call, running)
         tool_task = asyncio.create_task(self._run_tool(call, running))
-        await first_of(tool_task, call.server_wait_done)
+        await wait_for_first(tool_task, call.server_wait_done)
         if tool_task.done() or call.has_tool_finished:
             return await tool_task
         if not running.run.tool.finishes:  # the log has no ledgers

@@ -54,7 +54,7 @@ from epochfence.stories import Story
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
 from epochfence.system.tasks import RunningTasks, wait_for_event
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 
 log = Log()
 
@@ -76,7 +76,7 @@ class _AlertCommand:
 
     async def __call__(self, summary: Story) -> None:
         if self.command is not None:
-            await in_thread(CommandReceiver(self.command), summary)
+            await run_in_thread(CommandReceiver(self.command), summary)
 
 
 class ProxyFence(SessionFence):
@@ -133,10 +133,10 @@ class ProxyFence(SessionFence):
     async def _connect_and_serve(self) -> None:
         """Connect to the log, recover the previous daemon's calls, and serve until stopped."""
         server_name = self.config.server.name
-        legacy_journal = await in_thread(LegacyCallJournal, self._files.directory)
+        legacy_journal = await run_in_thread(LegacyCallJournal, self._files.directory)
         async with connect(self._settings) as connection:
             max_body_bytes = await connection.max_body_bytes()
-            self._body_store = await in_thread(
+            self._body_store = await run_in_thread(
                 BodyStore, self._files.bodies, max_body_bytes, connection.decisions_topic_id
             )
             self._undoer = self._undoer or McpUndoer(

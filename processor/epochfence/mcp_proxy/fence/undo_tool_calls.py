@@ -48,7 +48,7 @@ from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, Sig
 from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.backoff import backoff
+from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 
 UndoSessionProvider = Callable[[str | None], Awaitable[Session]]
@@ -174,7 +174,7 @@ class McpUndoer:
         waiting = self.waiting.get(effect.call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
-        delay_s = backoff(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S) if needs_sign_in else 0
+        delay_s = backoff_delay(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S) if needs_sign_in else 0
         retry_at_s = asyncio.get_running_loop().time() + delay_s
         self.waiting[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures + needs_sign_in, retry_at_s)
 

@@ -16,7 +16,7 @@ from epochfence.logger import Log
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, UpstreamServer, read_lines
 from epochfence.mcp_proxy.transport.token_owners import ForwardedToken, get_stored_login, has_authorization_header
-from epochfence.system.process_groups import end_group, start_group
+from epochfence.system.process_groups import start_group, stop_group
 
 log = Log()
 
@@ -120,10 +120,10 @@ class ServerProcess:
                 self._command,
                 environment=handshake.environment,
                 directory=handshake.directory,
-                files=dict(handshake.inherited_fds),
-                errors=handshake.stderr,
-                pid_files=handshake.pid_directory,
-                line_bytes=MESSAGE_MAX_BYTES,
+                fd_map=dict(handshake.inherited_fds),
+                stderr=handshake.stderr,
+                pid_directory=handshake.pid_directory,
+                max_line_bytes=MESSAGE_MAX_BYTES,
             )
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -162,4 +162,4 @@ class ServerProcess:
         output = self._process.stdout
         assert output is not None
         # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.
-        await end_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())
+        await stop_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())

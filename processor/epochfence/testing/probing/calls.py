@@ -27,7 +27,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.returned_work import await_fully, require_has_run
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, UsageError
-from epochfence.system.event_loops import running_loop
+from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.direct_calls import DirectCall, StandIn
 from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.invoking import Arguments, Invoker
@@ -118,7 +118,7 @@ class ProbedCall(StandIn):
     @property
     def is_in_own_loop(self) -> bool:
         """Whether this thread runs the probe's event loop, which `attempt_blocking` would block."""
-        return running_loop() is self._loop
+        return find_running_loop() is self._loop
 
     @contextmanager
     def _trying(self) -> Iterator[None]:

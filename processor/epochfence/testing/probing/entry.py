@@ -18,7 +18,7 @@ from epochfence.agents.undo_and_lookup import build_runtime_tools
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
-from epochfence.system.event_loops import running_loop
+from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.probing.invoking import Invoker
 from epochfence.testing.probing.network import play_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
@@ -104,7 +104,7 @@ def probe_blocking(
     network: bool = True,
 ) -> ProbeReport:
     """Run `probe` from synchronous code. Also accepts async tools. **This makes real writes.**"""
-    if running_loop() is not None:
+    if find_running_loop() is not None:
         raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
     probing = probe(
         tool,

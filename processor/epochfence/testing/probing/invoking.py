@@ -14,7 +14,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.errors import UsageError
-from epochfence.system.annotations import signature_of
+from epochfence.system.annotations import get_signature
 from epochfence.testing.probing.workers import call_detached, run_detached
 
 Arguments = dict[str, Any]
@@ -40,7 +40,7 @@ class Invoker:
         """Call the tool once. A sync tool runs in another thread, so that it cannot block this event loop."""
         arguments = {name: value if name in self.tool.unlogged else _copied(value) for name, value in arguments.items()}
         if self._driver is None:
-            parameters = signature_of(self._given).parameters.values()
+            parameters = get_signature(self._given).parameters.values()
             positional = [one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name in arguments]
             args = [arguments.pop(name) for name in positional]
             return await call_detached(partial(self._given, *args, **arguments))

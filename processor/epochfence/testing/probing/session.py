@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from epochfence.agents.scope import call_sites
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
-from epochfence.system.backoff import backoffs
+from epochfence.system.backoff import backoff_delays
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall, reach_function
 from epochfence.testing.probing.exchanges import Traffic
@@ -196,7 +196,7 @@ class ProbeSession:
         One poll falls on the settle time, so that callers can tell whether a lag exceeds it.
         """
         began_s = time.monotonic()
-        delays_s = backoffs(_FIRST_POLL_S, max(longest_s / _POLLS_IN_A_WAIT, _FIRST_POLL_S))
+        delays_s = backoff_delays(_FIRST_POLL_S, max(longest_s / _POLLS_IN_A_WAIT, _FIRST_POLL_S))
         elapsed_s = 0.0
         yield elapsed_s
         while elapsed_s < longest_s:
