@@ -11,7 +11,7 @@ from bench.processor import agreement
 from epochfence.broker.java import find_java, find_maven
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings
-from tests.support.servers.cluster import Cluster, cannot
+from tests.support.servers.cluster import Cluster, skip_or_fail
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
@@ -20,7 +20,7 @@ def test_kafka_streams_makes_the_same_decisions(cluster: Cluster, prefix: str, t
     try:
         find_java(), find_maven(), find_javac()
     except UsageError as error:
-        cannot(str(error))
+        skip_or_fail(str(error))
     bootstrap = cluster.bootstrap_servers
     stage = Stage(load_settings(topic_prefix=prefix, bootstrap_servers=bootstrap), bootstrap, partitions=2)
     stage.make_topics()

@@ -36,7 +36,7 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import resolve_log_path
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.settings import load_settings
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
 
@@ -57,7 +57,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
     directory = tmp_path_factory.mktemp("josé, maría")
     missing = LocalBroker(directory).missing()
     if missing:
-        cannot(missing)
+        skip_or_fail(missing)
     try:
         started = epochfence("broker", "start", "--json", f"--directory={directory}")
         assert started.returncode == 0, started.stderr

@@ -35,7 +35,7 @@ def test_the_broker_keeps_what_exactly_once_needs(cluster: Cluster, prefix: str)
 
 
 def test_a_misspelt_topic_is_not_made(cluster: Cluster, prefix: str) -> None:
-    if cluster.face == "given":
+    if cluster.kind == "given":
         pytest.skip("what a given cluster does with unknown topics is its owner's choice")
     producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, "message.timeout.ms": 3_000})
     producer.produce(f"{prefix}misspelt", b"lost")

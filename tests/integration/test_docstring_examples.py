@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.settings import load_settings
-from epochfence.testing.real_cluster import real_cluster
+from epochfence.testing.real_cluster import run_real_cluster
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import run_example
 
@@ -22,5 +22,5 @@ def test_the_example_of_sql_journal_runs(database, tmp_path, monkeypatch):
 
 def test_the_example_of_real_cluster_passes(cluster, prefix):
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
-    with real_cluster(settings, cluster.bootstrap_servers) as real:
+    with run_real_cluster(settings, cluster.bootstrap_servers) as real:
         run_example("epochfence.testing.RealCluster")["test_a_call_commits"](real)

@@ -21,7 +21,7 @@ from tests.support.chaos.proxy import Proxy
 from tests.support.processes.java_program import BUILT, FOLDER
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, run_verb
-from tests.support.servers.cluster import Cluster, cannot
+from tests.support.servers.cluster import Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
@@ -56,7 +56,7 @@ def hosted():
             compiler = [find_javac(), "-cp", f"{brokers.directory}/jars/*", "-d", brokers.directory / "classes"]
             java.find_java()
         except UsageError as error:
-            cannot(str(error))
+            skip_or_fail(str(error))
         subprocess.run([*compiler, FOLDER / "NoSegments.java"], check=True)
         with brokers:
             proxy.targets[1] = brokers.proxied_port(1)

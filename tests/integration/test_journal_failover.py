@@ -26,7 +26,7 @@ LONG_MS = 60_000
 @pytest.fixture(autouse=True)
 def real_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock of the cluster in memory is that of the machine, as a broker's is."""
-    monkeypatch.setattr("epochfence.testing.memory._BEGIN_MS", int((time.time() - time.monotonic()) * 1000))
+    monkeypatch.setattr("epochfence.testing.memory._CLOCK_START_MS", int((time.time() - time.monotonic()) * 1000))
 
 
 @pytest.fixture

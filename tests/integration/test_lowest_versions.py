@@ -13,7 +13,7 @@ import pytest
 from tests.support.logs.written_log import where
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import ROOT, environment, run_verb
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
@@ -63,7 +63,7 @@ def install(pins, folder):
     pip = [uv, "pip", "install", "--python", sys.executable] if uv else [sys.executable, "-m", "pip", "install"]
     done = subprocess.run([*pip, "--only-binary=:all:", "--target", folder, *pins], capture_output=True, check=False)
     if done.returncode:
-        cannot(f"the lowest versions cannot be installed for this Python: {done.stderr[-1000:]}")
+        skip_or_fail(f"the lowest versions cannot be installed for this Python: {done.stderr[-1000:]}")
 
 
 def test_calls_commit_and_the_verbs_do_their_work(cluster, prefix, tmp_path, monkeypatch):

@@ -95,9 +95,9 @@ def pytest_of_a_user(folder: Path, **variables: str) -> "subprocess.CompletedPro
 def face_of(cluster: Cluster) -> dict[str, str]:
     """The variables with which a user asks for the face that this suite shows."""
     kept = {name: value for name, value in os.environ.items() if name == "EPOCHFENCE_KAFKA_IMAGE"}
-    if cluster.face == "given":
+    if cluster.kind == "given":
         kept["EPOCHFENCE_BOOTSTRAP_SERVERS"] = cluster.bootstrap_servers
-    return {**kept, "EPOCHFENCE_TEST_CLUSTER": cluster.face}
+    return {**kept, "EPOCHFENCE_TEST_CLUSTER": cluster.kind}
 
 
 def given(cluster: Cluster) -> dict[str, str]:

@@ -14,7 +14,7 @@ from tests.support.chaos.brokers import Brokers
 from tests.support.processes.java_program import BUILT
 from tests.support.processes.verbs import command_line, run_verb
 from tests.support.releases.earlier_version import EarlierProcessor, environment_of, unpack_commit
-from tests.support.servers.cluster import Cluster, cannot
+from tests.support.servers.cluster import Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
@@ -44,7 +44,7 @@ def proxy(monkeypatch):
         try:
             brokers.resolve_jars()
         except UsageError as error:
-            cannot(str(error))
+            skip_or_fail(str(error))
         with brokers:
             proxy.targets[1] = brokers.proxied_port(1)
             yield proxy

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import epochfence
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.tutorial import README_EXAMPLE, assert_output_of_the_readme
 
@@ -155,7 +155,7 @@ def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
 def from_git(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     """The newest commit, with an extra, in the form that docs/guides/install.md gives."""
     if not (REPOSITORY / ".git").exists():
-        cannot("not a git checkout")
+        skip_or_fail("not a git checkout")
     address = f"epochfence[console] @ git+file://localhost{REPOSITORY}"
     return with_the_packages_of_this_environment(tmp_path_factory.mktemp("git"), "--no-compile", address)
 
@@ -182,7 +182,7 @@ def test_the_wheel_has_every_module_of_the_checkout(wheel: Path) -> None:
 
 def test_a_compiled_wheel_adds_machine_code_for_this_machine_and_no_other_name() -> None:
     if not COMPILED.exists():
-        cannot("`make compiled` was not run")
+        skip_or_fail("`make compiled` was not run")
     (information,) = COMPILED.glob("epochfence-*.dist-info")
     machine_code = list(COMPILED.rglob("*.so"))
     if machine_code:

@@ -7,14 +7,14 @@ import subprocess
 from epochfence.broker.java import MAVEN_TIMEOUT_S, find_maven
 from epochfence.errors import UsageError
 from tests.support.processes.java_program import FOLDER, SCHEMAS
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 
 def test_the_generated_classes_have_the_newest_fields(tmp_path):
     try:
         maven = find_maven()
     except UsageError as error:
-        cannot(str(error))
+        skip_or_fail(str(error))
     shutil.copy(FOLDER / "generated" / "pom.xml", tmp_path)
     command = [maven, "--batch-mode", "--quiet", "generate-sources", f"-Dschemas={SCHEMAS}"]
     variables = {"MAVEN_OPTS": "-XX:TieredStopAtLevel=1"} | os.environ

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import yaml
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.runner import suites
 from tests.support.runner.suites import (
     ONE_PLUGIN,
@@ -82,7 +82,7 @@ def test_the_compiled_suite_has_every_test_that_the_others_leave_to_it() -> None
 @pytest.mark.parametrize("is_hosted", [False, True], ids=["one machine", "the workflow"])
 def test_the_commands_of_ci_run_each_suite_once(is_hosted: bool) -> None:
     if not (ROOT / ".ci" / "run").exists() or not shutil.which("make"):
-        cannot("this needs make and a checkout")
+        skip_or_fail("this needs make and a checkout")
     script = (ROOT / ".ci" / "run").read_text("utf-8")
     workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text("utf-8"))
     jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["job"] if is_hosted else ["all"]

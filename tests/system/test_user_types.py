@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.processes.verbs import ROOT
 
 PROGRAM = "tests/support/programs/typed_user.py"
@@ -29,6 +29,6 @@ def test_the_program_passes_mypy():
 
 def test_the_program_passes_pyright():
     if shutil.which("node") is None:
-        cannot("pyright needs Node.js")
+        skip_or_fail("pyright needs Node.js")
     # With this variable the package uses the checker that it contains, and asks no index for a newer one.
     check("pyright", "--pythonpath", sys.executable, PYRIGHT_PYTHON_IGNORE_WARNINGS="1")

@@ -10,7 +10,7 @@ import pytest
 from epochfence import settings
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.processes.verbs import command_line, environment
 
 ROOT = Path(__file__).parents[2]
@@ -52,7 +52,7 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     if not (ROOT / ".git").exists():
-        cannot("not a git checkout")
+        skip_or_fail("not a git checkout")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     texts = [(ROOT / name).read_bytes() for name in tracked.split("\0") if name and (ROOT / name).is_file()]
     named = {name.decode() for text in texts for name in re.findall(rb"\bEPOCHFENCE_[A-Z0-9_]*[A-Z0-9]\b", text)}

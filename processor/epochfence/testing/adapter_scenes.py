@@ -45,7 +45,7 @@ class Script:
     """A fake model that makes the given tool calls, one per reply, and then replies "done"."""
 
     def __init__(self, *asks: Ask) -> None:
-        self._left = iter(asks)
+        self._remaining_calls = iter(asks)
         self.answers: list[str] = []
         """The tool results in the latest model request."""
         self.texts: list[str] = []
@@ -55,7 +55,7 @@ class Script:
         """Record a model request's tool results (`answers`) and other messages (`texts`); return the next reply."""
         self.answers = list(answers)
         self.texts = list(texts)
-        return next(self._left, "done")
+        return next(self._remaining_calls, "done")
 
     def times_read(self, words: str) -> int:
         """Count the occurrences of a substring in the latest model request."""
@@ -105,70 +105,70 @@ class SoldOutError(Exception):
 
 
 @dataclass
-class _SceneSetup:
+class _Harness:
     """The fixture of a scenario: a fake seat backend, its fenced `book` tool, and a driver."""
 
-    driver_of: Callable[[str], Driver]
+    create_driver: Callable[[str], Driver]
     cluster: MemoryCluster = field(default_factory=MemoryCluster)
-    held: dict[str, int] = field(default_factory=dict)
-    starts: list[int] = field(default_factory=list)
+    seat_by_key: dict[str, int] = field(default_factory=dict)
+    attempted_seats: list[int] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         async def free(undo: Undo) -> None:
-            self.held.pop(undo.key, None)
+            self.seat_by_key.pop(undo.key, None)
 
         @fenced(undo=free, timeout=5, no_effect=(SoldOutError, is_refusal))
         async def book(seat: int) -> str:
             """Book a seat."""
-            self.starts.append(seat)
+            self.attempted_seats.append(seat)
             if seat == _SOLD_OUT:
                 raise SoldOutError(f"seat {seat} is sold out")
             if seat == _INVALID:
                 raise HTTPError("/seats", 422, "no such seat", Message(), None)
             await asyncio.sleep(8 if seat == _SLOW else 0)
-            self.held[this_call().idempotency_key] = seat
-            if seat == _BROKEN:
+            self.seat_by_key[this_call().idempotency_key] = seat
+            if seat == _FAILS_AFTER_WRITE:
                 raise ConnectionError
-            if seat == _STOPS_THE_LOG:
+            if seat == _STOPS_PROCESSOR:
                 self.cluster.stop_processor()
             return f"seat {seat} is yours"
 
-        self.book, self.driver, self._numbers = book, self.driver_of("trip-7"), count()
+        self.book, self.driver, self._call_counter = book, self.create_driver("trip-7"), count()
 
     @property
     def seats(self) -> list[int]:
-        return sorted(self.held.values())
+        return sorted(self.seat_by_key.values())
 
-    def need_history(self) -> None:
+    def skip_without_history(self) -> None:
         if not self.driver.has_history:
             raise SkipTest("this adapter sees no history")
 
     @asynccontextmanager
-    async def process(self) -> AsyncIterator[Fence]:
+    async def open_fence(self) -> AsyncIterator[Fence]:
         """Open a new fence on the same log. Each block simulates one process lifetime."""
         async with Fence.open([self.book], connection=self.cluster.connect(), answer_timeout_ms=20_000) as fence:
             yield fence
 
-    def ask(self, tool: str = "book", **arguments: Any) -> Ask:
-        return Ask(tool, arguments, f"call_{next(self._numbers)}")
+    def tool_call(self, tool: str = "book", **arguments: Any) -> Ask:
+        return Ask(tool, arguments, f"call_{next(self._call_counter)}")
 
-    async def turn(self, fence: Fence, *asks: Ask, **tools: Any) -> Script:
-        script = Script(*asks)
+    async def turn(self, fence: Fence, *tool_calls: Ask, **tools: Any) -> Script:
+        script = Script(*tool_calls)
         await self.driver.turn(fence, {"book": self.book, **tools}, script)
         return script
 
 
 # Seat numbers that make `book` misbehave.
 _SLOW = 91
-_BROKEN = 92
+_FAILS_AFTER_WRITE = 92
 _SOLD_OUT = 93
-_STOPS_THE_LOG = 94
+_STOPS_PROCESSOR = 94
 _INVALID = 99
 # Fragments of the notices that the fence sends to the model.
 _BEING_UNDONE = "is being undone"
-_TAKEN_BACK = "taken back"
+_ROLLED_BACK = "taken back"
 
-SCENES: dict[str, Callable[[_SceneSetup], Awaitable[None]]] = {}
+SCENES: dict[str, Callable[[_Harness], Awaitable[None]]] = {}
 """All scenarios by name."""
 
 
@@ -179,314 +179,334 @@ def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
     driver has none.
     """
 
-    async def played() -> None:
-        stage = _SceneSetup(driver_of)
-        await SCENES[scene](stage)
-        _expect(stage.cluster.prove().holds, True, "the proof of the log")
+    async def run_scenario() -> None:
+        harness = _Harness(driver_of)
+        await SCENES[scene](harness)
+        _assert_equal(harness.cluster.prove().holds, True, "the proof of the log")
 
-    run(played())
+    run(run_scenario())
 
 
-def _scene(function: Callable[[_SceneSetup], Awaitable[None]]) -> Callable[[_SceneSetup], Awaitable[None]]:
+def _scenario(function: Callable[[_Harness], Awaitable[None]]) -> Callable[[_Harness], Awaitable[None]]:
     """Register a scenario. Its function name becomes a public key of `SCENES`, so it must not change."""
     SCENES[function.__name__.strip("_").replace("_", " ")] = function
     return function
 
 
-def _expect(seen: object, wanted: object, what: str) -> None:
-    if seen != wanted:
-        raise AssertionError(f"{what}: expected {wanted!r}, and found {seen!r}")
+def _assert_equal(actual: object, expected: object, label: str) -> None:
+    if actual != expected:
+        raise AssertionError(f"{label}: expected {expected!r}, and found {actual!r}")
 
 
-def _expect_read(script: Script, words: str, times: int = 1) -> None:
-    _expect(script.times_read(words), times, f"times that {words!r} stands in {script.answers + script.texts}")
+def _assert_model_saw(script: Script, text: str, times: int = 1) -> None:
+    _assert_equal(script.times_read(text), times, f"times that {text!r} stands in {script.answers + script.texts}")
 
 
 # ---- Single calls ----------------------------------------------------------------------------------------------------
 
 
-@_scene
-async def _an_answer_in_time(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask(seat=1), stage.ask(seat=2))
-    _expect_read(script, "is yours", 2)
-    _expect(stage.seats, [1, 2], "seats")
+@_scenario
+async def _an_answer_in_time(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence, harness.tool_call(seat=1), harness.tool_call(seat=2))
+    _assert_model_saw(script, "is yours", 2)
+    _assert_equal(harness.seats, [1, 2], "seats")
 
 
-@_scene
-async def _a_late_effect_is_undone(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask(seat=_SLOW))
-        _expect_read(script, _BEING_UNDONE)
+@_scenario
+async def _a_late_effect_is_undone(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence, harness.tool_call(seat=_SLOW))
+        _assert_model_saw(script, _BEING_UNDONE)
         await asyncio.sleep(30)
-        _expect_read(await stage.turn(fence), "is yours", 0)
-    _expect((stage.starts, stage.seats), ([_SLOW], []), "starts and seats")
+        _assert_model_saw(await harness.turn(fence), "is yours", 0)
+    _assert_equal((harness.attempted_seats, harness.seats), ([_SLOW], []), "starts and seats")
 
 
-@_scene
-async def _a_failure_after_the_effect_is_undone(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        _expect_read(await stage.turn(fence, stage.ask(seat=_BROKEN)), _BEING_UNDONE)
-    _expect((stage.starts, stage.seats), ([_BROKEN], []), "starts and seats")
+@_scenario
+async def _a_failure_after_the_effect_is_undone(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        _assert_model_saw(await harness.turn(fence, harness.tool_call(seat=_FAILS_AFTER_WRITE)), _BEING_UNDONE)
+    _assert_equal((harness.attempted_seats, harness.seats), ([_FAILS_AFTER_WRITE], []), "starts and seats")
 
 
-@_scene
-async def _a_failure_without_an_effect_is_explained(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask(seat=_SOLD_OUT), stage.ask(seat=_INVALID), stage.ask(seat=1))
-    _expect_read(script, "had no effect: HTTP Error 422: no such seat")
-    _expect_read(script, "had no effect: seat 93 is sold out")
-    _expect(stage.seats, [1], "seats")
+@_scenario
+async def _a_failure_without_an_effect_is_explained(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        script = await harness.turn(
+            fence, harness.tool_call(seat=_SOLD_OUT), harness.tool_call(seat=_INVALID), harness.tool_call(seat=1)
+        )
+    _assert_model_saw(script, "had no effect: HTTP Error 422: no such seat")
+    _assert_model_saw(script, "had no effect: seat 93 is sold out")
+    _assert_equal(harness.seats, [1], "seats")
 
 
-@_scene
-async def _the_model_corrects_refused_arguments(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask(), stage.ask(seat=1))
-    _expect_read(script, _BEING_UNDONE, 0)
-    _expect((stage.starts, stage.seats), ([1], [1]), "starts and seats")
+@_scenario
+async def _the_model_corrects_refused_arguments(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence, harness.tool_call(), harness.tool_call(seat=1))
+    _assert_model_saw(script, _BEING_UNDONE, 0)
+    _assert_equal((harness.attempted_seats, harness.seats), ([1], [1]), "starts and seats")
 
 
-@_scene
-async def _a_reused_tool_call_id_is_another_call(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
+@_scenario
+async def _a_reused_tool_call_id_is_another_call(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
         for _ in range(2):
-            await stage.turn(fence, Ask("book", {"seat": 1}, "call_0"))
-    _expect(stage.seats, [1, 1], "seats")
+            await harness.turn(fence, Ask("book", {"seat": 1}, "call_0"))
+    _assert_equal(harness.seats, [1, 1], "seats")
 
 
-@_scene
-async def _a_renamed_tool_is_fenced_alike(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        asks = [stage.ask("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
-        script = await stage.turn(fence, *asks, reserve=stage.book)
-    for words in ("is yours", _BEING_UNDONE, "had no effect: seat 93 is sold out"):
-        _expect_read(script, words)
-    _expect(stage.seats, [1], "seats")
+@_scenario
+async def _a_renamed_tool_is_fenced_alike(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        tool_calls = [harness.tool_call("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
+        script = await harness.turn(fence, *tool_calls, reserve=harness.book)
+    for text in ("is yours", _BEING_UNDONE, "had no effect: seat 93 is sold out"):
+        _assert_model_saw(script, text)
+    _assert_equal(harness.seats, [1], "seats")
 
 
-@_scene
-async def _another_tool_makes_two_equal_calls(stage: _SceneSetup) -> None:
+@_scenario
+async def _another_tool_makes_two_equal_calls(harness: _Harness) -> None:
     async def twice(seat: int) -> str:
         """Book a seat twice."""
-        return f"{await stage.book(seat)}, and {await stage.book(seat)}"
+        return f"{await harness.book(seat)}, and {await harness.book(seat)}"
 
-    async with stage.process() as fence:
-        script = await stage.turn(fence, stage.ask("twice", seat=1), twice=twice)
-    _expect_read(script, "is yours", 2)
-    _expect(stage.seats, [1, 1], "seats")
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence, harness.tool_call("twice", seat=1), twice=twice)
+    _assert_model_saw(script, "is yours", 2)
+    _assert_equal(harness.seats, [1, 1], "seats")
 
 
 # ---- The log is unavailable ------------------------------------------------------------------------------------------
 
 
-async def _expect_the_run_to_end(stage: _SceneSetup, fence: Fence, ask: Ask, **tools: Any) -> None:
-    script = Script(ask, stage.ask(seat=1))
-    ended = False
+async def _assert_run_aborts(harness: _Harness, fence: Fence, tool_call: Ask, **tools: Any) -> None:
+    script = Script(tool_call, harness.tool_call(seat=1))
+    has_aborted = False
     try:
-        await stage.driver.turn(fence, {"book": stage.book, **tools}, script)
+        await harness.driver.turn(fence, {"book": harness.book, **tools}, script)
     except Exception:  # noqa: BLE001 - each framework has its own class
-        ended = True
-    stage.cluster.start_processor()
-    _expect((ended, script.answers, stage.starts), (True, [], [_STOPS_THE_LOG]), "end, answers and starts")
+        has_aborted = True
+    harness.cluster.start_processor()
+    _assert_equal(
+        (has_aborted, script.answers, harness.attempted_seats),
+        (True, [], [_STOPS_PROCESSOR]),
+        "end, answers and starts",
+    )
 
 
-@_scene
-async def _the_run_ends_if_the_log_is_away(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        await _expect_the_run_to_end(stage, fence, stage.ask(seat=_STOPS_THE_LOG))
+@_scenario
+async def _the_run_ends_if_the_log_is_away(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        await _assert_run_aborts(harness, fence, harness.tool_call(seat=_STOPS_PROCESSOR))
 
 
-@_scene
-async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(stage: _SceneSetup) -> None:
+@_scenario
+async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(harness: _Harness) -> None:
     async def hide(seat: int) -> str:
         """Book a seat, and never fail."""
         with suppress(Exception):
-            return str(await stage.book(seat))
+            return str(await harness.book(seat))
         return "please try again"
 
-    async with stage.process() as fence:
-        await _expect_the_run_to_end(stage, fence, stage.ask("hide", seat=_STOPS_THE_LOG), hide=hide)
+    async with harness.open_fence() as fence:
+        await _assert_run_aborts(harness, fence, harness.tool_call("hide", seat=_STOPS_PROCESSOR), hide=hide)
 
 
-@_scene
-async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        helper = stage.driver.sub_agent(fence, {"book": stage.book}, Script(stage.ask(seat=_STOPS_THE_LOG)))
-        await _expect_the_run_to_end(stage, fence, stage.ask("helper", request="a seat"), helper=helper)
+@_scenario
+async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        helper = harness.driver.sub_agent(
+            fence, {"book": harness.book}, Script(harness.tool_call(seat=_STOPS_PROCESSOR))
+        )
+        await _assert_run_aborts(harness, fence, harness.tool_call("helper", request="a seat"), helper=helper)
 
 
 # ---- Restoring calls that are in the log but missing from the history ------------------------------------------------
 
 
-async def _lose(stage: _SceneSetup, *asks: Ask, **tools: Any) -> None:
+async def _run_turn_and_lose_history(harness: _Harness, *tool_calls: Ask, **tools: Any) -> None:
     """Run a turn and then discard its messages, as if the process crashed before saving them."""
-    async with stage.process() as fence:
-        saved = await stage.driver.save()
-        await stage.turn(fence, *asks, **tools)
-        await stage.driver.load(saved)
+    async with harness.open_fence() as fence:
+        saved = await harness.driver.save()
+        await harness.turn(fence, *tool_calls, **tools)
+        await harness.driver.load(saved)
 
 
-@_scene
-async def _a_lost_call_is_restored_once(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence, stage.ask(seat=1))
-    await _lose(stage, *(stage.ask(seat=seat) for seat in (2, _BROKEN, _SOLD_OUT)))
+@_scenario
+async def _a_lost_call_is_restored_once(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence, harness.tool_call(seat=1))
+    await _run_turn_and_lose_history(
+        harness, *(harness.tool_call(seat=seat) for seat in (2, _FAILS_AFTER_WRITE, _SOLD_OUT))
+    )
     for seat in (3, 4):
-        async with stage.process() as fence:
-            script = await stage.turn(fence, stage.ask(seat=seat))
-        _expect([f"seat {at} is" in text for at, text in enumerate(script.answers, 1)], [True] * seat, "answers")
-    _expect(stage.seats, [1, 2, 3, 4], "seats")
+        async with harness.open_fence() as fence:
+            script = await harness.turn(fence, harness.tool_call(seat=seat))
+        _assert_equal([f"seat {n} is" in text for n, text in enumerate(script.answers, 1)], [True] * seat, "answers")
+    _assert_equal(harness.seats, [1, 2, 3, 4], "seats")
 
 
-@_scene
-async def _a_lost_call_with_a_reused_tool_call_id_is_restored(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence, Ask("book", {"seat": 1}, "call_0"))
-    await _lose(stage, Ask("book", {"seat": 2}, "call_0"))
+@_scenario
+async def _a_lost_call_with_a_reused_tool_call_id_is_restored(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence, Ask("book", {"seat": 1}, "call_0"))
+    await _run_turn_and_lose_history(harness, Ask("book", {"seat": 2}, "call_0"))
     for _ in range(2):
-        async with stage.process() as fence:
-            script = await stage.turn(fence)
-        _expect_read(script, "seat 1 is yours")
-        _expect_read(script, "seat 2 is yours")
+        async with harness.open_fence() as fence:
+            script = await harness.turn(fence)
+        _assert_model_saw(script, "seat 1 is yours")
+        _assert_model_saw(script, "seat 2 is yours")
 
 
-@_scene
-async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence)
-    await _lose(stage, stage.ask("reserve", seat=1), reserve=stage.book)
-    async with stage.process() as fence:
-        script = await stage.turn(fence)
-    _expect(script.answers, [], "answers")
-    _expect_read(script, "book(seat=1) was done")
-    _expect_read(script, "is yours", 0)
+@_scenario
+async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence)
+    await _run_turn_and_lose_history(harness, harness.tool_call("reserve", seat=1), reserve=harness.book)
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence)
+    _assert_equal(script.answers, [], "answers")
+    _assert_model_saw(script, "book(seat=1) was done")
+    _assert_model_saw(script, "is yours", 0)
 
 
-@_scene
-async def _the_model_fetches_the_answer_that_a_note_leaves_out(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence)
-    await _lose(stage, stage.ask("reserve", seat=1), reserve=stage.book)
-    async with stage.process() as fence:
-        script = await stage.turn(fence, recall_call=recall_tool(fence))
+@_scenario
+async def _the_model_fetches_the_answer_that_a_note_leaves_out(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence)
+    await _run_turn_and_lose_history(harness, harness.tool_call("reserve", seat=1), reserve=harness.book)
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence, recall_call=recall_tool(fence))
         (mark,) = re.findall(r"\(call (\w+)\)", "".join(script.texts))
-        script = await stage.turn(fence, stage.ask("recall_call", mark=mark), recall_call=recall_tool(fence))
-    _expect(["seat 1 is yours" in answer for answer in script.answers], [True], f"the answer in {script.answers}")
+        script = await harness.turn(fence, harness.tool_call("recall_call", mark=mark), recall_call=recall_tool(fence))
+    _assert_equal(["seat 1 is yours" in answer for answer in script.answers], [True], f"the answer in {script.answers}")
 
 
-@_scene
-async def _a_trimmed_history_lacks_nothing(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence, stage.ask(seat=1))
-    await stage.driver.trim()
-    async with stage.process() as fence:
-        _expect_read(await stage.turn(fence), "is yours", 0)
+@_scenario
+async def _a_trimmed_history_lacks_nothing(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence, harness.tool_call(seat=1))
+    await harness.driver.trim()
+    async with harness.open_fence() as fence:
+        _assert_model_saw(await harness.turn(fence), "is yours", 0)
 
 
-@_scene
-async def _a_sub_agent_and_its_caller_keep_their_own_histories(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        inner = Script(stage.ask(seat=2))
-        helper = stage.driver.sub_agent(fence, {"book": stage.book}, inner)
-        outer = await stage.turn(fence, stage.ask(seat=1), stage.ask("helper", request="a seat"), helper=helper)
-        _expect([script.times_read("is yours") for script in (outer, inner)], [1, 1], "answers outside and inside")
-        _expect(stage.seats, [1, 2], "seats")
-        await fence.rollback(stage.driver.conversation)
-        _expect(stage.seats, [], "seats after the rollback")
+@_scenario
+async def _a_sub_agent_and_its_caller_keep_their_own_histories(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        sub_script = Script(harness.tool_call(seat=2))
+        helper = harness.driver.sub_agent(fence, {"book": harness.book}, sub_script)
+        parent_script = await harness.turn(
+            fence, harness.tool_call(seat=1), harness.tool_call("helper", request="a seat"), helper=helper
+        )
+        _assert_equal(
+            [script.times_read("is yours") for script in (parent_script, sub_script)],
+            [1, 1],
+            "answers outside and inside",
+        )
+        _assert_equal(harness.seats, [1, 2], "seats")
+        await fence.rollback(harness.driver.conversation)
+        _assert_equal(harness.seats, [], "seats after the rollback")
 
 
-@_scene
-async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence)
-        saved = await stage.driver.save()
-        helper = stage.driver.sub_agent(fence, {"book": stage.book}, Script(stage.ask(seat=2)))
-        await stage.turn(fence, stage.ask("helper", request="a seat"), helper=helper)
-        await stage.driver.load(saved)
-    async with stage.process() as fence:
-        script = await stage.turn(fence)
-    _expect(script.answers, [], "answers")
-    _expect_read(script, "book(seat=2) was done")
-    _expect_read(script, "is yours", 0)
+@_scenario
+async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence)
+        saved = await harness.driver.save()
+        helper = harness.driver.sub_agent(fence, {"book": harness.book}, Script(harness.tool_call(seat=2)))
+        await harness.turn(fence, harness.tool_call("helper", request="a seat"), helper=helper)
+        await harness.driver.load(saved)
+    async with harness.open_fence() as fence:
+        script = await harness.turn(fence)
+    _assert_equal(script.answers, [], "answers")
+    _assert_model_saw(script, "book(seat=2) was done")
+    _assert_model_saw(script, "is yours", 0)
 
 
 # ---- Rollback --------------------------------------------------------------------------------------------------------
 
 
-@_scene
-async def _the_model_is_told_once_what_was_taken_back(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        await stage.turn(fence, stage.ask(seat=1))
-        await fence.rollback(stage.driver.conversation)
+@_scenario
+async def _the_model_is_told_once_what_was_taken_back(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        await harness.turn(fence, harness.tool_call(seat=1))
+        await fence.rollback(harness.driver.conversation)
         for seat in (2, 3):
-            _expect_read(await stage.turn(fence, stage.ask(seat=seat)), _TAKEN_BACK)
-    _expect(stage.seats, [2, 3], "seats")
+            _assert_model_saw(await harness.turn(fence, harness.tool_call(seat=seat)), _ROLLED_BACK)
+    _assert_equal(harness.seats, [2, 3], "seats")
 
 
-@_scene
-async def _a_sub_agent_is_told_that_its_call_was_taken_back(stage: _SceneSetup) -> None:
-    stage.need_history()
+@_scenario
+async def _a_sub_agent_is_told_that_its_call_was_taken_back(harness: _Harness) -> None:
+    harness.skip_without_history()
 
     async def cancel() -> str:
         """Let the program roll back the newest call."""
-        calls = await fence.calls_of(stage.driver.conversation)
+        calls = await fence.calls_of(harness.driver.conversation)
         await fence.undo(calls[-1].call_id)
         return "cancelled"
 
-    async with stage.process() as fence:
-        inner = Script(stage.ask(seat=2), stage.ask("cancel"), stage.ask(seat=3))
-        helper = stage.driver.sub_agent(fence, {"book": stage.book, "cancel": cancel}, inner)
-        await stage.turn(fence, stage.ask("helper", request="a seat"), helper=helper)
-        _expect_read(inner, f"book(seat=2) was done and then {_TAKEN_BACK}")
-        later = Script()
-        helper = stage.driver.sub_agent(fence, {"book": stage.book}, later)
-        await stage.turn(fence, stage.ask("helper", request="another seat"), helper=helper)
-        _expect_read(later, _TAKEN_BACK, 0)
-    _expect(stage.seats, [3], "seats")
+    async with harness.open_fence() as fence:
+        sub_script = Script(harness.tool_call(seat=2), harness.tool_call("cancel"), harness.tool_call(seat=3))
+        helper = harness.driver.sub_agent(fence, {"book": harness.book, "cancel": cancel}, sub_script)
+        await harness.turn(fence, harness.tool_call("helper", request="a seat"), helper=helper)
+        _assert_model_saw(sub_script, f"book(seat=2) was done and then {_ROLLED_BACK}")
+        later_script = Script()
+        helper = harness.driver.sub_agent(fence, {"book": harness.book}, later_script)
+        await harness.turn(fence, harness.tool_call("helper", request="another seat"), helper=helper)
+        _assert_model_saw(later_script, _ROLLED_BACK, 0)
+    _assert_equal(harness.seats, [3], "seats")
 
 
-@_scene
-async def _a_rewind_takes_back_the_later_calls(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence, stage.ask(seat=1))
-        saved = await stage.driver.save()
-        await stage.turn(fence, stage.ask(seat=2), stage.ask(seat=3))
-        await stage.driver.rewind(fence, saved)
-        _expect(stage.seats, [1], "seats after the rewind")
-        script = await stage.turn(fence, stage.ask(seat=2))
-    _expect(len(script.answers), 2, f"the number of answers in {script.answers}")
-    _expect(stage.seats, [1, 2], "seats")
+@_scenario
+async def _a_rewind_takes_back_the_later_calls(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence, harness.tool_call(seat=1))
+        saved = await harness.driver.save()
+        await harness.turn(fence, harness.tool_call(seat=2), harness.tool_call(seat=3))
+        await harness.driver.rewind(fence, saved)
+        _assert_equal(harness.seats, [1], "seats after the rewind")
+        script = await harness.turn(fence, harness.tool_call(seat=2))
+    _assert_equal(len(script.answers), 2, f"the number of answers in {script.answers}")
+    _assert_equal(harness.seats, [1, 2], "seats")
 
 
-@_scene
-async def _a_rewind_needs_no_call_and_may_take_back_the_first(stage: _SceneSetup) -> None:
-    stage.need_history()
-    async with stage.process() as fence:
-        await stage.turn(fence)
-        for asks in ([], [stage.ask(seat=1)]):
-            saved = await stage.driver.save()
-            await stage.turn(fence, *asks)
-            await stage.driver.rewind(fence, saved)
-            _expect((await stage.turn(fence)).answers, [], "answers after the rewind")
-    _expect((stage.starts, stage.seats), ([1], []), "starts and seats")
+@_scenario
+async def _a_rewind_needs_no_call_and_may_take_back_the_first(harness: _Harness) -> None:
+    harness.skip_without_history()
+    async with harness.open_fence() as fence:
+        await harness.turn(fence)
+        for tool_calls in ([], [harness.tool_call(seat=1)]):
+            saved = await harness.driver.save()
+            await harness.turn(fence, *tool_calls)
+            await harness.driver.rewind(fence, saved)
+            _assert_equal((await harness.turn(fence)).answers, [], "answers after the rewind")
+    _assert_equal((harness.attempted_seats, harness.seats), ([1], []), "starts and seats")
 
 
-@_scene
-async def _a_model_takes_back_its_own_call_and_no_other(stage: _SceneSetup) -> None:
-    async with stage.process() as fence:
-        other = Script(stage.ask(seat=8), stage.ask(seat=9), stage.ask(seat=10))
-        await stage.driver_of("trip-8").turn(fence, {"book": stage.book}, other)
-        asks = [stage.ask(seat=1), stage.ask(seat=2), *(stage.ask("take_back", number=n) for n in (0, 3, -1, 1, 1))]
-        script = await stage.turn(fence, *asks, take_back=take_back_tool(fence))
-    _expect(["1: book" in script.answers[2], "3: book" in script.answers[2]], [True, False], "calls in the list")
-    _expect(stage.seats, [2, 8, 9, 10], "seats")
+@_scenario
+async def _a_model_takes_back_its_own_call_and_no_other(harness: _Harness) -> None:
+    async with harness.open_fence() as fence:
+        other_script = Script(harness.tool_call(seat=8), harness.tool_call(seat=9), harness.tool_call(seat=10))
+        await harness.create_driver("trip-8").turn(fence, {"book": harness.book}, other_script)
+        tool_calls = [
+            harness.tool_call(seat=1),
+            harness.tool_call(seat=2),
+            *(harness.tool_call("take_back", number=n) for n in (0, 3, -1, 1, 1)),
+        ]
+        script = await harness.turn(fence, *tool_calls, take_back=take_back_tool(fence))
+    _assert_equal(["1: book" in script.answers[2], "3: book" in script.answers[2]], [True, False], "calls in the list")
+    _assert_equal(harness.seats, [2, 8, 9, 10], "seats")

@@ -21,10 +21,10 @@ from epochfence.broker.local import free_port
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.errors import install_command
 
-FACE_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
-REQUIRE_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
+CLUSTER_KIND_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
+NO_SKIPS_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 START_TIMEOUT_S = 120.0
-SHORT_LIVED_JAVA = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+SHORT_LIVED_JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 """A test broker runs for only minutes, so the C2 JIT compiler would cost more time than it saves."""
 
 
@@ -33,30 +33,36 @@ class Cluster:
     """A Kafka cluster that is ready for clients."""
 
     bootstrap_servers: str
-    face: str
+    kind: str
 
 
 @contextmanager
-def provide(directory: Path, default: str = "container") -> Iterator[Cluster]:
+def provide_test_cluster(directory: Path, default: str = "container") -> Iterator[Cluster]:
     """Yield a cluster of the kind in `EPOCHFENCE_TEST_CLUSTER`, falling back to `default`.
 
     A local broker stores its data in `directory`. A broker started here is stopped on exit.
     """
-    face = os.environ.get(FACE_VARIABLE) or default
-    faces: dict[str, Callable[[], Any]] = {"container": container, "local": lambda: local(directory), "given": given}
-    if face not in faces:
-        pytest.fail(f"{FACE_VARIABLE} must be one of {', '.join(faces)}, it is {face!r}", pytrace=False)
-    with faces[face]() as cluster:
+    kind = os.environ.get(CLUSTER_KIND_VARIABLE) or default
+    provider_by_kind: dict[str, Callable[[], Any]] = {
+        "container": run_container_broker,
+        "local": lambda: run_local_broker(directory),
+        "given": use_existing_cluster,
+    }
+    if kind not in provider_by_kind:
+        pytest.fail(
+            f"{CLUSTER_KIND_VARIABLE} must be one of {', '.join(provider_by_kind)}, it is {kind!r}", pytrace=False
+        )
+    with provider_by_kind[kind]() as cluster:
         yield cluster
 
 
 @contextmanager
-def local(directory: Path) -> Iterator[Cluster]:
+def run_local_broker(directory: Path) -> Iterator[Cluster]:
     """Run a broker in `directory`, separate from the user's own development broker."""
     broker = LocalBroker(directory)
     missing = broker.missing()
     if missing:
-        cannot(missing)
+        skip_or_fail(missing)
     try:
         yield Cluster(broker.start(timeout_s=START_TIMEOUT_S).bootstrap_servers, "local")
     finally:
@@ -64,17 +70,17 @@ def local(directory: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
-def given() -> Iterator[Cluster]:
+def use_existing_cluster() -> Iterator[Cluster]:
     """Use the cluster at `EPOCHFENCE_BOOTSTRAP_SERVERS`. Tests are isolated by their topic prefixes."""
     bootstrap_servers = os.environ.get("EPOCHFENCE_BOOTSTRAP_SERVERS")
     if not bootstrap_servers:
-        cannot(f"{FACE_VARIABLE}=given needs EPOCHFENCE_BOOTSTRAP_SERVERS")
+        skip_or_fail(f"{CLUSTER_KIND_VARIABLE}=given needs EPOCHFENCE_BOOTSTRAP_SERVERS")
     wait_until_ready(bootstrap_servers.split(",")[0], START_TIMEOUT_S, lambda: None)
     yield Cluster(bootstrap_servers, "given")
 
 
 @contextmanager
-def container() -> Iterator[Cluster]:
+def run_container_broker() -> Iterator[Cluster]:
     """Run the official Kafka image, or `EPOCHFENCE_KAFKA_IMAGE`.
 
     Uses testcontainers' generic container, because its KafkaContainer supports only Confluent's image. The port is
@@ -83,7 +89,7 @@ def container() -> Iterator[Cluster]:
     try:
         from testcontainers.core.container import DockerContainer
     except ModuleNotFoundError:
-        cannot(f"testcontainers is not installed: {install_command('testing')}")
+        skip_or_fail(f"testcontainers is not installed: {install_command('testing')}")
 
     # Imported dynamically, because type checkers mistake this repository's docker/ directory for the package.
     engine_error: type[Exception] = import_module("docker.errors").DockerException
@@ -96,13 +102,13 @@ def container() -> Iterator[Cluster]:
         broker.ports[f"{port}/tcp"] = ("127.0.0.1", port)  # type: ignore[assignment]
         for name, value in build_container_environment(port).items():
             broker.with_env(name, value)
-        broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JAVA)
+        broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JVM_OPTIONS)
         broker.with_env("KAFKA_LOG4J_ROOT_LOGLEVEL", "WARN")  # INFO has many lines for each new partition
         with _without_reaper():
             broker.start()
     except (engine_error, OSError) as error:
         reason = str(error).splitlines()[0]
-        cannot(f"no container engine runs {image}: {reason}. {FACE_VARIABLE}=local needs Java and none")
+        skip_or_fail(f"no container engine runs {image}: {reason}. {CLUSTER_KIND_VARIABLE}=local needs Java and none")
     try:
         wait_until_ready(f"127.0.0.1:{port}", START_TIMEOUT_S, lambda: _raise_if_exited(broker))
         yield Cluster(f"127.0.0.1:{port}", "container")
@@ -114,26 +120,26 @@ def container() -> Iterator[Cluster]:
 def _without_reaper() -> Iterator[None]:
     """Switch off testcontainers' reaper, which needs another image. This module removes its container itself."""
     config: Any = import_module("testcontainers.core.config").testcontainers_config
-    before = config.ryuk_disabled
-    config.ryuk_disabled = before or "TESTCONTAINERS_RYUK_DISABLED" not in os.environ
+    was_disabled = config.ryuk_disabled
+    config.ryuk_disabled = was_disabled or "TESTCONTAINERS_RYUK_DISABLED" not in os.environ
     try:
         yield
     finally:
-        config.ryuk_disabled = before
+        config.ryuk_disabled = was_disabled
 
 
 def _raise_if_exited(broker: Any) -> None:
     wrapped = broker.get_wrapped_container()
     wrapped.reload()
     if wrapped.status == "exited":
-        said = wrapped.logs(tail=20).decode("utf-8", "replace")
-        pytest.fail(f"the broker's container stopped while it was starting:\n{said}", pytrace=False)
+        log_tail = wrapped.logs(tail=20).decode("utf-8", "replace")
+        pytest.fail(f"the broker's container stopped while it was starting:\n{log_tail}", pytrace=False)
 
 
-def cannot(reason: str) -> NoReturn:
+def skip_or_fail(reason: str) -> NoReturn:
     """Skip the test because a prerequisite is missing, or fail it if skips are forbidden."""
-    if os.environ.get(REQUIRE_VARIABLE) == "1":
-        pytest.fail(f"{REQUIRE_VARIABLE}=1, but {reason}", pytrace=False)
+    if os.environ.get(NO_SKIPS_VARIABLE) == "1":
+        pytest.fail(f"{NO_SKIPS_VARIABLE}=1, but {reason}", pytrace=False)
     pytest.skip(reason)
 
 

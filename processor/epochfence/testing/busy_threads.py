@@ -8,7 +8,7 @@ import sys
 import threading
 from types import FrameType
 
-_QUEUE_VARIABLES = {("queue", "get"): "self", ("concurrent.futures.thread", "_worker"): "work_queue"}
+_QUEUE_VARIABLE_BY_FUNCTION = {("queue", "get"): "self", ("concurrent.futures.thread", "_worker"): "work_queue"}
 """Maps each (module, function) in which a worker waits for jobs to the local variable that holds its queue."""
 
 
@@ -27,10 +27,10 @@ class BusyThreads:
         return [thread for thread in watched if not _is_idle(frames.get(thread.ident or 0))]
 
     def _is_watched(self, thread: threading.Thread) -> bool:
-        return thread not in self.ignored and not _is_own(thread)
+        return thread not in self.ignored and not _is_internal(thread)
 
 
-def _is_own(thread: threading.Thread) -> bool:
+def _is_internal(thread: threading.Thread) -> bool:
     """Return whether this is the current thread or an epochfence worker, whose jobs the loop already tracks."""
     return thread.name.startswith("epochfence") or thread is threading.current_thread()
 
@@ -41,8 +41,8 @@ def _is_idle(frame: FrameType | None) -> bool:
         frame = frame.f_back
     if frame is None:
         return False
-    variable = _QUEUE_VARIABLES.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
-    if variable is None:
+    queue_variable = _QUEUE_VARIABLE_BY_FUNCTION.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
+    if queue_variable is None:
         return False
-    jobs = frame.f_locals.get(variable)
-    return jobs is not None and bool(jobs.empty())
+    job_queue = frame.f_locals.get(queue_variable)
+    return job_queue is not None and bool(job_queue.empty())

@@ -41,7 +41,7 @@ class DirectCall(RunningCall):
         """Do nothing, because no deadline is enforced."""
 
 
-class StandIn:
+class PassThroughFence:
     """A fake fence that accepts every tool and calls its function directly."""
 
     def has(self, tool: FencedTool) -> bool:
@@ -55,21 +55,21 @@ class StandIn:
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call an async tool."""
-        with self.receiving(DirectCall.new(tool)):
+        with self.intercept_calls(DirectCall.new(tool)):
             return await await_fully(tool.function(*args, **named))
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a sync tool in the caller's thread. If it returns a coroutine, that runs as part of the same call."""
         call = DirectCall.new(tool)
-        with self.receiving(call):
-            returned = tool.function(*args, **named)
-        return self._continue(call, returned) if inspect.iscoroutine(returned) else returned
+        with self.intercept_calls(call):
+            result = tool.function(*args, **named)
+        return self._await_in_call(call, result) if inspect.iscoroutine(result) else result
 
-    async def _continue(self, call: RunningCall, work: Awaitable[Any]) -> Any:
-        with self.receiving(call):
-            return await await_fully(work)
+    async def _await_in_call(self, call: RunningCall, awaitable: Awaitable[Any]) -> Any:
+        with self.intercept_calls(call):
+            return await await_fully(awaitable)
 
-    def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
+    def intercept_calls(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
         step = call_sites.StepState(
             lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False
@@ -99,9 +99,9 @@ def unfenced() -> Iterator[None]:
             book(12)
         assert list(seats.values()) == [12]
     """
-    stand_in = StandIn()
-    FENCE_OVERRIDES.append(stand_in)
+    pass_through = PassThroughFence()
+    FENCE_OVERRIDES.append(pass_through)
     try:
         yield
     finally:
-        FENCE_OVERRIDES.remove(stand_in)
+        FENCE_OVERRIDES.remove(pass_through)

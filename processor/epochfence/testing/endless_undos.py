@@ -23,36 +23,36 @@ class UndoKeepsFailingError(NothingWillComeError):
     """An undo failed on every attempt. In production the call would be escalated and the undo retried forever."""
 
 
-class EndlessUndos:
+class EndlessUndoDetector:
     def __init__(self) -> None:
-        self._failures: Counter[str] = Counter()
+        self._failures_by_call: Counter[str] = Counter()
 
-    def count(self, event: Compensation) -> None:
+    def record(self, event: Compensation) -> None:
         """Record an undo attempt, and abort the test after too many consecutive failures for the same call."""
         loop = asyncio.get_running_loop()
         if event.outcome is Outcome.OK or not isinstance(loop, VirtualTimeLoop):
-            del self._failures[event.call_id]
+            del self._failures_by_call[event.call_id]
             return
-        why, detail = parse_event_reason(event.event_id)
-        if not why:
+        reason, detail = parse_event_reason(event.event_id)
+        if not reason:
             # Without a reason code, the event came from the test itself and not from a compensator.
             return
-        self._failures[event.call_id] += 1
-        if self._failures[event.call_id] < _MAX_FAILURES:
+        self._failures_by_call[event.call_id] += 1
+        if self._failures_by_call[event.call_id] < _MAX_FAILURES:
             return
-        del self._failures[event.call_id]
+        del self._failures_by_call[event.call_id]
         if not any(map(_is_test_sleeping, asyncio.all_tasks())):
-            cause = f"{why.removeprefix(ERROR_PREFIX)}: {detail}"
+            cause = f"{reason.removeprefix(ERROR_PREFIX)}: {detail}"
             loop.abort(UndoKeepsFailingError(f"the test waits, and the undo of {event.call_id} keeps failing: {cause}"))
 
 
 def _is_test_sleeping(task: "asyncio.Task[Any]") -> bool:
     """Return whether the task is in a long `asyncio.sleep` called by code outside epochfence."""
     coroutine: Any = task.get_coro()
-    caller = ""
+    caller_module = ""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         if frame.f_code is asyncio.sleep.__code__:
-            return not caller.startswith("epochfence.") and frame.f_locals["delay"] >= _LONG_SLEEP_S
-        caller = frame.f_globals.get("__name__", "")
+            return not caller_module.startswith("epochfence.") and frame.f_locals["delay"] >= _LONG_SLEEP_S
+        caller_module = frame.f_globals.get("__name__", "")
         coroutine = coroutine.cr_await
     return False

@@ -26,14 +26,14 @@ from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
 from epochfence.system.abandoned_tasks import raise_if_abandoned
-from epochfence.testing.endless_undos import EndlessUndos
+from epochfence.testing.endless_undos import EndlessUndoDetector
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
-_BEGIN_MS = 1_700_000_000_000
-_LOOK_AFTER_S = 0.25
+_CLOCK_START_MS = 1_700_000_000_000
+_WATCHDOG_DELAY_S = 0.25
 
 
 class MemoryCluster:
@@ -79,10 +79,10 @@ class MemoryCluster:
         ]
         # Used as an ordered set, so that connections are notified in a deterministic order.
         self._connections: dict[MemoryConnection, None] = {}
-        self._reachable = True
-        self._deciding = True
-        self._endless_undos = EndlessUndos()
-        self._watching: asyncio.TimerHandle | None = None
+        self._is_reachable = True
+        self._is_processor_running = True
+        self._endless_undo_detector = EndlessUndoDetector()
+        self._watchdog_timer: asyncio.TimerHandle | None = None
 
     # ---- Used by tests -----------------------------------------------------------------------------------------------
 
@@ -91,33 +91,33 @@ class MemoryCluster:
         """Open a client connection for the duration of the block."""
         connection = MemoryConnection(self)
         self._connections[connection] = None
-        self._look_soon()
+        self._schedule_watchdog_soon()
         try:
             yield connection
         finally:
             self._connections.pop(connection, None)
             connection.close()
             if not self._connections:
-                self._look_at(None)
+                self._set_watchdog_timer(None)
 
     def stop_processor(self) -> None:
         """Simulate a processor outage: events are still accepted, but not decided."""
-        self._deciding = False
+        self._is_processor_running = False
 
     def start_processor(self) -> None:
         """Resume the processor and decide the backlog."""
-        self._deciding = True
+        self._is_processor_running = True
         for partition in self._partitions:
             self._decide(partition)
 
     def disconnect(self) -> None:
         """Simulate a broker outage: appending an event raises ClusterError until `reconnect`."""
-        self._reachable = False
+        self._is_reachable = False
 
     def reconnect(self) -> None:
         """End the simulated broker outage."""
-        self._reachable = True
-        self._look_soon()
+        self._is_reachable = True
+        self._schedule_watchdog_soon()
 
     def decisions(self, call_id: str | None = None, *, ledgers: bool = False) -> list[CommittedDecision]:
         """Return the decisions for one call or all calls, ordered by partition and `seq`.
@@ -125,10 +125,10 @@ class MemoryCluster:
         Set `ledgers` to include decisions about ledgers, the named lists that fences store in the log.
         """
         return [
-            found
+            committed
             for partition in self._partitions
-            for found in partition.decisions
-            if call_id in (None, found.decision.call_id) and (ledgers or not is_ledger_decision(found.decision))
+            for committed in partition.decisions
+            if call_id in (None, committed.decision.call_id) and (ledgers or not is_ledger_decision(committed.decision))
         ]
 
     def records(self) -> list[CallRecord]:
@@ -146,35 +146,37 @@ class MemoryCluster:
     def decisions_from(self, number: int, offset: int) -> list[CommittedDecision]:
         """Return the decisions of partition `number`, starting at `offset`."""
         decisions = self._partitions[number].decisions
-        return decisions[bisect_left(decisions, offset, key=lambda found: found.offset) :]
+        return decisions[bisect_left(decisions, offset, key=lambda committed: committed.offset) :]
 
     # ---- Used by MemoryConnection ------------------------------------------------------------------------------------
 
     def committed_ends(self) -> dict[int, int]:
         """Return the end offset of each partition that has decisions."""
-        return {each.number: each.decisions[-1].offset + 1 for each in self._partitions if each.decisions}
+        return {
+            partition.index: partition.decisions[-1].offset + 1 for partition in self._partitions if partition.decisions
+        }
 
     def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
         """Return the decisions of unfinished calls in the latest snapshots, and the offsets to resume reading at."""
         decisions = []
         next_offsets = {}
         for partition in self._partitions:
-            work = partition.open_work(start.get(partition.number, 0), tool_prefix)
+            work = partition.find_open_work(start.get(partition.index, 0), tool_prefix)
             if work is not None:
                 decisions += work.decisions
-                next_offsets[partition.number] = work.read_from
+                next_offsets[partition.index] = work.read_from
         return Batch(decisions, next_offsets, caught_up=False)
 
     def now_ms(self) -> int:
         """Return the simulated broker time, which follows the event loop's clock."""
-        return _BEGIN_MS + int(asyncio.get_running_loop().time() * 1000)
+        return _CLOCK_START_MS + int(asyncio.get_running_loop().time() * 1000)
 
     def append(self, event: Event) -> Appended:
         """Append an event and schedule its decision for the next loop iteration.
 
         Raises ClusterError while disconnected, and TooLargeError if a real broker would reject the event's size.
         """
-        if not self._reachable:
+        if not self._is_reachable:
             raise ClusterError("the cluster in memory is disconnected")
         topic = self.prefix + TOPIC_OF_EVENT[type(event)]
         size = len(event.call_id.encode()) + len(encode_event(event))
@@ -183,49 +185,51 @@ class MemoryCluster:
         partition = self._partitions[partition_of(event.call_id.encode(), self.facts.partition_count)]
         offset = partition.append(topic, event, self.now_ms())
         if isinstance(event, Compensation):
-            self._endless_undos.count(event)
+            self._endless_undo_detector.record(event)
         asyncio.get_running_loop().call_soon(self._decide, partition)
-        return Appended(topic, partition.number, offset)
+        return Appended(topic, partition.index, offset)
 
     def _decide(self, partition: MemoryPartition) -> None:
-        if self._deciding:
+        if self._is_processor_running:
             now_s = asyncio.get_running_loop().time()
-            for found in partition.decide(self.now_ms(), now_s):
+            for committed in partition.decide(self.now_ms(), now_s):
                 for connection in self._connections:
-                    connection.take(found)
-            self._look_soon()
+                    connection.take(committed)
+            self._schedule_watchdog_soon()
 
     # ---- the watchdog ---------------------------------------------------------------------------------------------
     # The timer is set only while a call can time out. A periodic timer would hide deadlocks from the virtual loop.
 
-    def _look_soon(self) -> None:
+    def _schedule_watchdog_soon(self) -> None:
         """Bring the next watchdog run forward, because a decision or a reconnect may have made a timeout due."""
         if self._connections:
-            soon_s = asyncio.get_running_loop().time() + _LOOK_AFTER_S
-            if self._watching is None or self._watching.when() > soon_s:
-                self._look_at(soon_s)
+            soon_s = asyncio.get_running_loop().time() + _WATCHDOG_DELAY_S
+            if self._watchdog_timer is None or self._watchdog_timer.when() > soon_s:
+                self._set_watchdog_timer(soon_s)
 
-    def _look_at(self, when_s: float | None) -> None:
+    def _set_watchdog_timer(self, when_s: float | None) -> None:
         """Reschedule the watchdog for `when_s`, or cancel it for None."""
-        if self._watching is not None:
-            self._watching.cancel()
-            self._watching = None
+        if self._watchdog_timer is not None:
+            self._watchdog_timer.cancel()
+            self._watchdog_timer = None
         if when_s is not None and self._next_due_s() is not None:
-            self._watching = asyncio.get_running_loop().call_at(when_s, self._ask_to_end_epochs)
+            self._watchdog_timer = asyncio.get_running_loop().call_at(when_s, self._run_watchdog)
 
     def _next_due_s(self) -> float | None:
-        if not self._deciding or not self._reachable:
+        if not self._is_processor_running or not self._is_reachable:
             return None
-        return min((due_s for each in self._partitions if (due_s := each.next_due_s) is not None), default=None)
+        return min(
+            (due_s for partition in self._partitions if (due_s := partition.next_due_s) is not None), default=None
+        )
 
-    def _ask_to_end_epochs(self) -> None:
-        if self._deciding and self._reachable:
+    def _run_watchdog(self) -> None:
+        if self._is_processor_running and self._is_reachable:
             now_s = asyncio.get_running_loop().time()
             for partition in self._partitions:
-                for timeout in partition.watchdog_timeouts(now_s, self.now_ms()):
+                for timeout in partition.collect_due_timeouts(now_s, self.now_ms()):
                     self.append(timeout)
         due_s = self._next_due_s()
-        self._look_at(None if due_s is None else due_s + _LOOK_AFTER_S)
+        self._set_watchdog_timer(None if due_s is None else due_s + _WATCHDOG_DELAY_S)
 
 
 class MemoryConnection(LogReader):
@@ -235,7 +239,7 @@ class MemoryConnection(LogReader):
         self.home = OwnerLoop()
         self._cluster = cluster
         self._watches = WatchRegistry()
-        self._decided = asyncio.Event()
+        self._has_new_decisions = asyncio.Event()
         self._written: dict[tuple[str, int], int] = {}
         self._closed = False
 
@@ -269,9 +273,9 @@ class MemoryConnection(LogReader):
             raise ConnectionClosedError()
         raise_if_abandoned()
         await asyncio.sleep(0)  # other tasks run meanwhile, as on a network
-        place = self._cluster.append(event)
-        self._written[place.topic, place.partition] = place.offset
-        return place
+        position = self._cluster.append(event)
+        self._written[position.topic, position.partition] = position.offset
+        return position
 
     def watch(self, call_id: str) -> CallWatch:
         """Watch the decisions about a call that are committed from now on."""
@@ -279,19 +283,19 @@ class MemoryConnection(LogReader):
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
         """Yield batches of decisions from the offsets in `start`, until the connection is closed."""
-        positions = {number: start.get(number, 0) for number in range(self.partition_count)}
+        positions = {partition: start.get(partition, 0) for partition in range(self.partition_count)}
         while True:
-            self._decided.clear()
+            self._has_new_decisions.clear()
             decisions = []
-            moved = {}
-            for number, position in positions.items():
-                found = self._cluster.decisions_from(number, position)
-                if found:
-                    decisions += found
-                    moved[number] = found[-1].offset + 1
-            positions |= moved
-            yield Batch(decisions, moved, caught_up=True)
-            await self._decided.wait()
+            next_offsets = {}
+            for partition, position in positions.items():
+                new_decisions = self._cluster.decisions_from(partition, position)
+                if new_decisions:
+                    decisions += new_decisions
+                    next_offsets[partition] = new_decisions[-1].offset + 1
+            positions |= next_offsets
+            yield Batch(decisions, next_offsets, caught_up=True)
+            await self._has_new_decisions.wait()
             if self._closed:
                 raise ConnectionClosedError()
 
@@ -306,22 +310,22 @@ class MemoryConnection(LogReader):
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
         """Return the decision with this `seq`, or raise LogError."""
         # `seq` counts from 1, so the decision's offset is at least seq - 1.
-        for found in self._cluster.decisions_from(partition, seq - 1):
-            if found.decision.seq == seq:
-                return found
+        for committed in self._cluster.decisions_from(partition, seq - 1):
+            if committed.decision.seq == seq:
+                return committed
         raise LogError(f"{self._cluster.facts.decisions_topic}[{partition}] has no decision with seq {seq}")
 
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
         """Return the same call's decisions before `found`, oldest first. Stop after one satisfies `enough`."""
-        before: list[CommittedDecision] = []
-        for other in self._cluster.decisions_from(found.partition, 0):
-            if other.offset >= found.offset or (before and enough(before[-1])):
+        earlier: list[CommittedDecision] = []
+        for candidate in self._cluster.decisions_from(found.partition, 0):
+            if candidate.offset >= found.offset or (earlier and enough(earlier[-1])):
                 break
-            if _call_of(other) == _call_of(found):
-                before.append(other)
-        return before
+            if _get_call_identity(candidate) == _get_call_identity(found):
+                earlier.append(candidate)
+        return earlier
 
     async def max_body_bytes(self) -> int:
         """Return the size limit for arguments and payloads."""
@@ -345,15 +349,15 @@ class MemoryConnection(LogReader):
         key = found.decision.call_id.encode()
         if self._watches.is_watched(key):
             self._watches.deliver(key, found)
-        self._decided.set()
+        self._has_new_decisions.set()
 
     def close(self) -> None:
         """Fail all watches and readers with ConnectionClosedError."""
         self._closed = True
         self._watches.fail(ConnectionClosedError())
-        self._decided.set()
+        self._has_new_decisions.set()
 
 
-def _call_of(found: CommittedDecision) -> tuple[str, int | None]:
+def _get_call_identity(committed: CommittedDecision) -> tuple[str, int | None]:
     """Return the call id and incarnation. The incarnation distinguishes calls that reuse an id."""
-    return found.decision.call_id, found.decision.incarnation
+    return committed.decision.call_id, committed.decision.incarnation

@@ -38,7 +38,7 @@ class _Fault(StrEnum):
 
     LATE = "delay_next"
     LOST_REQUEST = "lose_next_request"
-    LOST_ANSWER = "lose_next_answer"
+    LOST_RESPONSE = "lose_next_answer"
 
 
 class MemoryFence(Fence):
@@ -69,7 +69,7 @@ class MemoryFence(Fence):
 
     cluster: MemoryCluster
     alerts: list[Story]
-    _injector: "_Injector"
+    _injector: "_FaultInjector"
 
     @classmethod
     @asynccontextmanager
@@ -89,21 +89,23 @@ class MemoryFence(Fence):
             raise UsageError("a MemoryFence has its own log in memory: leave out connection=")
         tools = list(tools)
         cluster = MemoryCluster()
-        injector = _Injector()
+        injector = _FaultInjector()
         alerts: list[Story] = []
         on_attention = options.pop("on_attention", None)
 
-        async def alert(story: Story) -> None:
-            alerts.append(story)
+        async def alert(summary: Story) -> None:
+            alerts.append(summary)
             if on_attention is not None:
-                await call_function(on_attention, story)
+                await call_function(on_attention, summary)
 
         with ExitStack() as stack:
-            stack.enter_context(injector.reporting())
+            stack.enter_context(injector.check_on_exit())
             for tool in collect_tools(tools)[0].values():
-                stack.enter_context(patch.multiple(tool, **injector.functions_of(tool), **_times(timeout, settle)))
-            async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as opened:
-                fence = cast(MemoryFence, opened)
+                stack.enter_context(
+                    patch.multiple(tool, **injector.wrap_functions(tool), **_build_time_overrides(timeout, settle))
+                )
+            async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as base_fence:
+                fence = cast(MemoryFence, base_fence)
                 fence.cluster = cluster
                 fence.alerts = alerts
                 fence._injector = injector
@@ -132,14 +134,14 @@ class MemoryFence(Fence):
 
     def lose_next_answer(self, tool: object) -> None:
         """Make the tool's next call run its function and then raise ConnectionResetError."""
-        self._inject(tool, _Fault.LOST_ANSWER)
+        self._inject(tool, _Fault.LOST_RESPONSE)
 
-    def _inject(self, given: object, fault: _Fault) -> None:
-        tool = self.tool_of(given)
+    def _inject(self, tool_ref: object, fault: _Fault) -> None:
+        tool = self.tool_of(tool_ref)
         if tool is None:
-            name = getattr(given, "__name__", given)
+            name = getattr(tool_ref, "__name__", tool_ref)
             raise UsageError(f"{name!r:.60} is no tool of this fence, which has: {', '.join(self.tools)}")
-        self._injector.faults[tool.name].append(fault)
+        self._injector.faults_by_tool[tool.name].append(fault)
 
     async def _wait_until_settled(self) -> None:
         """Wait for all pending undos. A normal fence may defer them to its next start, but a test has none."""
@@ -151,30 +153,30 @@ class MemoryFence(Fence):
         return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
 
 
-def _times(timeout: float | None, settle: float | None) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
+def _build_time_overrides(timeout: float | None, settle: float | None) -> dict[str, Any]:
+    overrides: dict[str, Any] = {}
     for option, seconds in {"timeout": timeout, "settle": settle}.items():
         if seconds is not None:
             must_be(int, float, **{option: seconds})
-            fields[f"{option}_ms"] = int(seconds * 1000)
-    return fields
+            overrides[f"{option}_ms"] = int(seconds * 1000)
+    return overrides
 
 
-class _Injector:
+class _FaultInjector:
     """Wraps the function and the undo of each tool."""
 
     def __init__(self) -> None:
-        self.faults: defaultdict[str, deque[_Fault]] = defaultdict(deque)
+        self.faults_by_tool: defaultdict[str, deque[_Fault]] = defaultdict(deque)
         self._loop = asyncio.get_running_loop()
         self._undo_failures: Counter[str] = Counter()
         self._broken_undos: dict[str, tuple[str, Exception]] = {}
         """Maps a call's idempotency key to its tool name and its last undo error."""
 
-    def functions_of(self, tool: FencedTool) -> dict[str, Any]:
-        return {"function": self._with_faults(tool), "undo": self._with_few_retries(tool)}
+    def wrap_functions(self, tool: FencedTool) -> dict[str, Any]:
+        return {"function": self._wrap_tool(tool), "undo": self._wrap_undo(tool)}
 
     @contextmanager
-    def reporting(self) -> Iterator[None]:
+    def check_on_exit(self) -> Iterator[None]:
         """Raise on exit if an undo kept failing or a queued fault was never triggered.
 
         A broken undo is reported even if the test raised, because it is the likely cause.
@@ -184,48 +186,48 @@ class _Injector:
         finally:
             for name, error in self._broken_undos.values():
                 raise UndoKeepsFailingError(f"the undo of {name} keeps failing: {error!r}") from error
-        unused = [f"{fault}({name})" for name, faults in self.faults.items() for fault in faults]
+        unused = [f"{fault}({name})" for name, faults in self.faults_by_tool.items() for fault in faults]
         if unused:
             raise AssertionError(f"no call has met the fault {', '.join(unused)}, so the test did not exercise it")
 
-    def _with_faults(self, tool: FencedTool) -> Callable[..., Any]:
+    def _wrap_tool(self, tool: FencedTool) -> Callable[..., Any]:
         function = tool.function
 
         @wraps(function)
-        async def awaited(*args: Any, **named: Any) -> Any:
-            with self._next_fault(tool) as delay_s:
+        async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+            with self._apply_next_fault(tool) as delay_s:
                 if delay_s:
                     await asyncio.sleep(delay_s)
-                return await await_fully(function(*args, **named))
+                return await await_fully(function(*args, **kwargs))
 
-        async def continued(work: Awaitable[Any], fault: ExitStack) -> Any:
-            with fault:
-                return await await_fully(work)
+        async def await_with_fault(awaitable: Awaitable[Any], fault_context: ExitStack) -> Any:
+            with fault_context:
+                return await await_fully(awaitable)
 
         @wraps(function)
-        def plain(*args: Any, **named: Any) -> Any:
-            with ExitStack() as fault:
-                delay_s = fault.enter_context(self._next_fault(tool))
+        def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
+            with ExitStack() as fault_context:
+                delay_s = fault_context.enter_context(self._apply_next_fault(tool))
                 if delay_s:
                     asyncio.run_coroutine_threadsafe(asyncio.sleep(delay_s), self._loop).result()
-                returned = function(*args, **named)
+                result = function(*args, **kwargs)
                 # If the function returned an awaitable, the fault must stay active until that completes.
-                return continued(returned, fault.pop_all()) if inspect.isawaitable(returned) else returned
+                return await_with_fault(result, fault_context.pop_all()) if inspect.isawaitable(result) else result
 
-        return awaited if inspect.iscoroutinefunction(function) else plain
+        return async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper
 
     @contextmanager
-    def _next_fault(self, tool: FencedTool) -> Iterator[float]:
+    def _apply_next_fault(self, tool: FencedTool) -> Iterator[float]:
         """Apply the next queued fault to the attempt in this block. Yield the start delay in seconds."""
         try:
-            fault = self.faults[tool.name].popleft()
+            fault = self.faults_by_tool[tool.name].popleft()
         except IndexError:
             fault = None
         if fault is _Fault.LOST_REQUEST:
             raise ConnectionResetError("injected fault: the request is lost")
         if fault is _Fault.LATE:
             yield max(this_call().deadline_s - self._loop.time(), 0) + _PAST_DEADLINE_S
-        elif fault is _Fault.LOST_ANSWER:
+        elif fault is _Fault.LOST_RESPONSE:
             # An error response is lost just like a successful one.
             with suppress(Exception):
                 yield 0
@@ -233,14 +235,14 @@ class _Injector:
         else:
             yield 0
 
-    def _with_few_retries(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
-        own_undo = tool.undo
-        if own_undo is None:
+    def _wrap_undo(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
+        original_undo = tool.undo
+        if original_undo is None:
             return None
 
         async def undo(call: Undo) -> Any:
             try:
-                answer = await call_function(own_undo, call)
+                result = await call_function(original_undo, call)
             except PersonNeeded:
                 raise
             except Exception as error:
@@ -251,6 +253,6 @@ class _Injector:
                 raise PersonNeeded(f"the undo keeps raising {type(error).__name__}") from error
             del self._undo_failures[call.key]
             self._broken_undos.pop(call.key, None)
-            return answer
+            return result
 
         return undo

@@ -29,7 +29,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_LIMIT = 1_000
+_DECIDE_BATCH_SIZE = 1_000
 
 
 class MemoryPartition:
@@ -37,38 +37,46 @@ class MemoryPartition:
 
     def __init__(
         self,
-        number: int,
-        facts: TopicFacts,
+        index: int,
+        topic_metadata: TopicFacts,
         parameters: Parameters,
         grace_ms: int | None,
         snapshot_interval: int = SNAPSHOT_INTERVAL,
     ) -> None:
-        self.number = number
-        self.log = MemoryLog(facts)
+        self.index = index
+        self.log = MemoryLog(topic_metadata)
         self.decisions: list[CommittedDecision] = []
-        self._facts = facts
+        self._topic_metadata = topic_metadata
         self._records: dict[str, CallRecord] = {}
         state = TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
-        snapshots = SnapshotWriter(self._restore, snapshot_interval)
-        self._task = PartitionTask(number, facts, parameters, event_decoders(NoLookup()), state, snapshots=snapshots)
+        snapshots = SnapshotWriter(self._restore_snapshot_entries, snapshot_interval)
+        self._task = PartitionTask(
+            index, topic_metadata, parameters, event_decoders(NoLookup()), state, snapshots=snapshots
+        )
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
         self._decoder = OutputDecoder(NoLookup())
 
-    def _restore(self, lost: list[PartialEntry], until_seq: int) -> "Future[EntriesByIncarnation]":
+    def _restore_snapshot_entries(
+        self, lost_entries: list[PartialEntry], until_seq: int
+    ) -> "Future[EntriesByIncarnation]":
         restored: Future[EntriesByIncarnation] = Future()
-        restored.set_result(read_entries(self.log, self._facts.decisions_topic, self._decoder, lost, until_seq))
+        restored.set_result(
+            read_entries(self.log, self._topic_metadata.decisions_topic, self._decoder, lost_entries, until_seq)
+        )
         return restored
 
-    def open_work(self, start: int, tool_prefix: str) -> OpenWork | None:
+    def find_open_work(self, start_offset: int, tool_prefix: str) -> OpenWork | None:
         """Return the unfinished calls' decisions from the latest snapshot at or after `start_offset`, if any."""
-        topic = self._facts.decisions_topic
-        found = find_newest_snapshot(self.log, topic, self._decoder, Bounds(start, self.log.end_offsets[topic]))
-        if found is None:
+        topic = self._topic_metadata.decisions_topic
+        snapshot = find_newest_snapshot(
+            self.log, topic, self._decoder, Bounds(start_offset, self.log.end_offsets[topic])
+        )
+        if snapshot is None:
             return None
-        work = fetch_snapshot_work(found, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
-        if work is None or work.read_from <= start:
+        work = fetch_snapshot_work(snapshot, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
+        if work is None or work.read_from <= start_offset:
             return None
-        return OpenWork([listed for listed in work.decisions if listed.offset >= start], work.read_from)
+        return OpenWork([committed for committed in work.decisions if committed.offset >= start_offset], work.read_from)
 
     def append(self, topic: str, event: Event, now_ms: int) -> int:
         """Append an event with the broker timestamp `now_ms`, and return its offset."""
@@ -76,7 +84,7 @@ class MemoryPartition:
         value = encode_event(event)
         offset = self.log.end_offsets[topic]
         self.log.append(topic, offset, now_ms, key, value)
-        self._task.merge.offer(self._facts.input_topics.index(topic), now_ms, offset, key, value)
+        self._task.merge.offer(self._topic_metadata.input_topics.index(topic), now_ms, offset, key, value)
         return offset
 
     def decide(self, now_ms: int, now_s: float) -> list[CommittedDecision]:
@@ -85,27 +93,27 @@ class MemoryPartition:
         `now_ms` is the broker time, and `now_s` the event loop time.
         """
         # No records are in flight, so the timestamp merge need not wait for any input topic.
-        for number in range(len(INPUT_TOPICS)):
-            self._task.merge.mark_end(number)
-        while self._task.decide(_LIMIT, now_ms, self.log):
+        for topic_index in range(len(INPUT_TOPICS)):
+            self._task.merge.mark_end(topic_index)
+        while self._task.decide(_DECIDE_BATCH_SIZE, now_ms, self.log):
             pass
         if not self._task.has_uncommitted:
             return []
         self._task.seal(now_ms, self.log)
         self.log.commit(now_ms)
-        ended = self._task.on_commit().table_changes
-        self._records.update(ended.changed)
-        for call_id in ended.expired:
+        changes = self._task.on_commit().table_changes
+        self._records.update(changes.changed)
+        for call_id in changes.expired:
             self._records.pop(call_id, None)
         if self._watchdog is not None:
-            self._watchdog.observe(ended.changed.values(), now_s)
-            self._watchdog.remove_expired(ended.expired)
-        new = [
-            CommittedDecision(self._decoder.decision(record.value), self.number, record.offset, record.timestamp_ms)
-            for record in self.log.topics[self._facts.decisions_topic][len(self.decisions) :]
+            self._watchdog.observe(changes.changed.values(), now_s)
+            self._watchdog.remove_expired(changes.expired)
+        new_decisions = [
+            CommittedDecision(self._decoder.decision(record.value), self.index, record.offset, record.timestamp_ms)
+            for record in self.log.topics[self._topic_metadata.decisions_topic][len(self.decisions) :]
         ]
-        self.decisions += new
-        return new
+        self.decisions += new_decisions
+        return new_decisions
 
     @property
     def records(self) -> Iterable[CallRecord]:
@@ -118,8 +126,8 @@ class MemoryPartition:
             return None
         return self._watchdog.next_due_s
 
-    def watchdog_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
+    def collect_due_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
         if self._watchdog is None:
             return []
-        due = self._watchdog.poll_due(now_s, self._task.stream_time_ms)
-        return [build_watchdog_timeout(record, "watchdog in memory", now_ms) for record in due]
+        overdue_records = self._watchdog.poll_due(now_s, self._task.stream_time_ms)
+        return [build_watchdog_timeout(record, "watchdog in memory", now_ms) for record in overdue_records]

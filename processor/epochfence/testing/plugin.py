@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from epochfence.settings import load_settings
-from epochfence.testing.brokers import provide, unique_prefix
+from epochfence.testing.brokers import provide_test_cluster, unique_prefix
 from epochfence.testing.direct_calls import unfenced
 from epochfence.testing.memory import MemoryCluster
 from epochfence.testing.memory_fence import MemoryFence
-from epochfence.testing.real_cluster import RealCluster, real_cluster
+from epochfence.testing.real_cluster import RealCluster, run_real_cluster
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def unfenced_tools() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def epochfence_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     """A real broker, topics and processor shared by the whole session. Tests must use distinct call ids."""
-    with provide(tmp_path_factory.mktemp("epochfence-broker")) as cluster:
+    with provide_test_cluster(tmp_path_factory.mktemp("epochfence-broker")) as cluster:
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=unique_prefix())
-        with real_cluster(settings, cluster.bootstrap_servers) as real:
-            yield real
+        with run_real_cluster(settings, cluster.bootstrap_servers) as running_cluster:
+            yield running_cluster

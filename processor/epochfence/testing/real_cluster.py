@@ -58,7 +58,7 @@ class RealCluster:
 
 
 @contextmanager
-def real_cluster(settings: Settings, bootstrap_servers: str) -> Iterator[RealCluster]:
+def run_real_cluster(settings: Settings, bootstrap_servers: str) -> Iterator[RealCluster]:
     """Create the topics and start `epochfence run` as a subprocess. Stop it and delete the topics on exit.
 
     Raises UsageError, ClusterError or the processor's error if it does not become ready.

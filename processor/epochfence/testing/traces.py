@@ -90,13 +90,13 @@ class Trace:
         max_epochs: int = 8,
     ) -> "Trace":
         """Add a ToolCall, which opens epoch 1."""
-        more = {"tool": tool, "arguments": _body(arguments), "timeout_ms": timeout_ms}
-        more |= {"idempotency_key": idempotency_key, "policy": policy, "orphans": orphans, "max_epochs": max_epochs}
-        return self._said("tool_call", call_id, more)
+        fields = {"tool": tool, "arguments": _encode_body(arguments), "timeout_ms": timeout_ms}
+        fields |= {"idempotency_key": idempotency_key, "policy": policy, "orphans": orphans, "max_epochs": max_epochs}
+        return self._with_event("tool_call", call_id, fields)
 
     def timeout(self, epoch: int | None = 1, *, cause: Cause = Cause.DEADLINE, call_id: str | None = None) -> "Trace":
         """Add a Timeout, which requests the end of `epoch`."""
-        return self._said("timeout", call_id, {"epoch": epoch, "cause": cause})
+        return self._with_event("timeout", call_id, {"epoch": epoch, "cause": cause})
 
     def success(
         self,
@@ -107,7 +107,7 @@ class Trace:
         call_id: str | None = None,
     ) -> "Trace":
         """Add a successful tool result."""
-        return self._answered("result", Outcome.SUCCESS, epoch, payload, execution_id, call_id)
+        return self._with_outcome("result", Outcome.SUCCESS, epoch, payload, execution_id, call_id)
 
     def failure(
         self,
@@ -118,7 +118,7 @@ class Trace:
         call_id: str | None = None,
     ) -> "Trace":
         """Add a definite failure: the tool had no effect and never will."""
-        return self._answered("result", Outcome.FAILURE, epoch, payload, execution_id, call_id)
+        return self._with_outcome("result", Outcome.FAILURE, epoch, payload, execution_id, call_id)
 
     def unknown(
         self,
@@ -129,17 +129,17 @@ class Trace:
         call_id: str | None = None,
     ) -> "Trace":
         """Add an ambiguous result: the tool may have had an effect."""
-        return self._answered("result", Outcome.UNKNOWN, epoch, payload, execution_id, call_id)
+        return self._with_outcome("result", Outcome.UNKNOWN, epoch, payload, execution_id, call_id)
 
     def compensated(self, epoch: int | None, *, execution_id: str | None = None, call_id: str | None = None) -> "Trace":
         """Add a successful compensation: the effect no longer exists."""
-        return self._answered("compensation", Outcome.OK, epoch, None, execution_id, call_id)
+        return self._with_outcome("compensation", Outcome.OK, epoch, None, execution_id, call_id)
 
     def compensation_failed(
         self, epoch: int | None, *, execution_id: str | None = None, call_id: str | None = None
     ) -> "Trace":
         """Add a failed compensation: the effect may still exist, so the undo must be retried."""
-        return self._answered("compensation", Outcome.FAILED, epoch, None, execution_id, call_id)
+        return self._with_outcome("compensation", Outcome.FAILED, epoch, None, execution_id, call_id)
 
     def check(self, control: Control | str | None = None, parameters: Parameters | None = None) -> Checked:
         """Run `epochfence simulate` on the trace.
@@ -177,44 +177,44 @@ class Trace:
         """Write the trace to a file as JSON Lines. May raise OSError."""
         path.write_bytes(self.to_jsonl())
 
-    def _answered(
+    def _with_outcome(
         self,
-        kind: str,
+        event_type: str,
         outcome: Outcome,
         epoch: int | None,
         payload: str | bytes | None,
         execution_id: str | None,
         call_id: str | None,
     ) -> "Trace":
-        more: dict[str, Any] = {"epoch": epoch, "outcome": outcome, "payload": _body(payload)}
+        fields: dict[str, Any] = {"epoch": epoch, "outcome": outcome, "payload": _encode_body(payload)}
         if execution_id is not None:
-            more["execution_id"] = execution_id
-        return self._said(kind, call_id, more)
+            fields["execution_id"] = execution_id
+        return self._with_event(event_type, call_id, fields)
 
-    def _said(self, kind: str, call_id: str | None, more: dict[str, Any]) -> "Trace":
+    def _with_event(self, event_type: str, call_id: str | None, fields: dict[str, Any]) -> "Trace":
         if call_id is None:
-            call_id = self._newest_call_id()
+            call_id = self._find_last_call_id()
         must_be(str, call_id=call_id)
-        said = {"type": kind, "call_id": call_id, **more}
+        event = {"type": event_type, "call_id": call_id, **fields}
         # Unserializable values become [], which is invalid for every field. The parser below then raises an error that
         # names the field.
-        line = json.dumps(said, ensure_ascii=False, default=lambda value: []).encode()
+        line = json.dumps(event, ensure_ascii=False, default=lambda value: []).encode()
         try:
             read_event(line, len(self.lines))
         except LineError as error:
-            raise UsageError(f"a {kind} cannot say that: {error}") from None
+            raise UsageError(f"a {event_type} cannot say that: {error}") from None
         return Trace(self.name, (*self.lines, line))
 
-    def _newest_call_id(self) -> str:
-        for number, line in reversed(list(enumerate(self.lines))):
+    def _find_last_call_id(self) -> str:
+        for index, line in reversed(list(enumerate(self.lines))):
             with suppress(LineError):
-                event = read_event(line, number).event
+                event = read_event(line, index).event
                 if type(event) is ToolCall:
                     return event.call_id
         raise UsageError(f"the trace {self.name!r} has no call yet: begin with .call(…), or say call_id=…")
 
 
-def _body(body: str | bytes | None) -> Any:
+def _encode_body(body: str | bytes | None) -> Any:
     if isinstance(body, bytes):
         return to_json(body)
     return body

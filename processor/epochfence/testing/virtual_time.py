@@ -26,11 +26,11 @@ Value = TypeVar("Value")
 
 _TICK_S = 0.02
 """Real time is added to the clock in steps of at least this size, so quick jobs do not disturb exact timings."""
-_CLIENT_JOB_S = 1.0
+_CLIENT_JOB_GRACE_S = 1.0
 """A job of epochfence's own clients, such as a journal write, takes no virtual time if it finishes this quickly."""
-_SILENCE_S = 5.0
-_BLOCKED_S = 0.5
-_BLOCKED_CPU_SHARE = 0.02
+_IDLE_TIMEOUT_S = 5.0
+_BLOCKED_WARNING_S = 0.5
+_MAX_BLOCKED_CPU_SHARE = 0.02
 _THREAD_POLL_S = 0.002
 
 
@@ -85,7 +85,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def abort(self, error: Exception) -> None:
         """Abort the test by raising `error` from the call that runs this loop."""
-        self._pacer.error = error
+        self._pacer.abort_error = error
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Any, *args: Any
@@ -108,100 +108,105 @@ class _PacingSelector(selectors.DefaultSelector):
 
     def __init__(self, loop: VirtualTimeLoop) -> None:
         super().__init__()
-        self.error: Exception | None = None
+        self.abort_error: Exception | None = None
         self._loop = loop
-        self._threads = BusyThreads()
+        self._busy_threads = BusyThreads()
         self._ignored_sockets: dict[int, selectors.SelectorKey] = {}
-        self._unbooked_s = 0.0
+        self._unapplied_s = 0.0
         """Elapsed real time not yet added to the virtual clock."""
-        self._silent_s = 0.0
+        self._idle_s = 0.0
         """Real time that the loop has waited since the last event."""
-        self._resumed_s = math.inf
+        self._resumed_at_s = math.inf
         self._resumed_cpu_s = 0.0
 
     def ignore_open_sockets(self) -> None:
         self._ignored_sockets = {key.fd: key for key in self.get_map().values()}
 
     def select(self, timeout: float | None = None) -> list[Any]:
-        if self.error is not None:
-            error = self.error
-            self.error = None
+        if self.abort_error is not None:
+            error = self.abort_error
+            self.abort_error = None
             raise error
         self._warn_if_blocked()
         if timeout is not None and timeout <= 0:
             events = super().select(0)
         else:
-            events = self._pass_time(math.inf if timeout is None else timeout)
+            events = self._advance_clock(math.inf if timeout is None else timeout)
         if events:
-            self._silent_s = 0.0
-        self._resumed_s = time.monotonic()
+            self._idle_s = 0.0
+        self._resumed_at_s = time.monotonic()
         self._resumed_cpu_s = time.thread_time()
         return events
 
-    def _pass_time(self, until_timer_s: float) -> list[Any]:
+    def _advance_clock(self, until_timer_s: float) -> list[Any]:
         if self._loop._jobs:
-            return self._wait(until_timer_s)
+            return self._wait_in_real_time(until_timer_s)
         if self._loop.waits_for_threads:
             return self._wait_for_client_job(until_timer_s)
         # Check threads before polling for events. A thread posts its result before it becomes idle, so this order
         # cannot miss both.
-        threads = self._threads.find()
+        threads = self._busy_threads.find()
         if threads or self._has_open_socket():
-            if self._silent_s < _SILENCE_S:
-                return self._wait(until_timer_s, _THREAD_POLL_S if threads else _SILENCE_S - self._silent_s)
+            if self._idle_s < _IDLE_TIMEOUT_S:
+                return self._wait_in_real_time(
+                    until_timer_s, _THREAD_POLL_S if threads else _IDLE_TIMEOUT_S - self._idle_s
+                )
             self._stop_waiting_for(threads)
         events = super().select(0)
         if events:
             return events
         if until_timer_s == math.inf:
             raise NothingWillComeError("every task waits, and no event can wake one")
-        self._unbooked_s = self._silent_s = 0.0
+        self._unapplied_s = self._idle_s = 0.0
         self._loop.jump(until_timer_s)
         return []
 
-    def _wait(self, until_timer_s: float, longest_s: float = _SILENCE_S) -> list[Any]:
+    def _wait_in_real_time(self, until_timer_s: float, max_wait_s: float = _IDLE_TIMEOUT_S) -> list[Any]:
         """Wait for I/O and add the elapsed time to the clock, but never past the next timer, to preserve order."""
-        began_s = time.monotonic()
-        events = super().select(min(until_timer_s - self._unbooked_s, longest_s))
-        waited_s = time.monotonic() - began_s
-        self._silent_s += waited_s
-        self._unbooked_s += waited_s
-        if self._unbooked_s >= min(_TICK_S, until_timer_s):
-            step_s = min(self._unbooked_s, until_timer_s)
-            self._unbooked_s -= step_s
+        started_s = time.monotonic()
+        events = super().select(min(until_timer_s - self._unapplied_s, max_wait_s))
+        waited_s = time.monotonic() - started_s
+        self._idle_s += waited_s
+        self._unapplied_s += waited_s
+        if self._unapplied_s >= min(_TICK_S, until_timer_s):
+            step_s = min(self._unapplied_s, until_timer_s)
+            self._unapplied_s -= step_s
             self._loop.jump(step_s)
         return events
 
     def _wait_for_client_job(self, until_timer_s: float) -> list[Any]:
-        if self._silent_s < _CLIENT_JOB_S:
-            events = super().select(_CLIENT_JOB_S)
+        if self._idle_s < _CLIENT_JOB_GRACE_S:
+            events = super().select(_CLIENT_JOB_GRACE_S)
             if events:
                 return events
-            self._silent_s += _CLIENT_JOB_S
-            self._unbooked_s += _CLIENT_JOB_S
-        return self._wait(until_timer_s)
+            self._idle_s += _CLIENT_JOB_GRACE_S
+            self._unapplied_s += _CLIENT_JOB_GRACE_S
+        return self._wait_in_real_time(until_timer_s)
 
     def _has_open_socket(self) -> bool:
         return any(self._ignored_sockets.get(key.fd) is not key for key in self.get_map().values())
 
     def _stop_waiting_for(self, threads: list[threading.Thread]) -> None:
-        self._threads.ignored.update(threads)
+        self._busy_threads.ignored.update(threads)
         self.ignore_open_sockets()
-        what = f"the thread {threads[0].name!r}" if threads else "an open socket"
-        _warn(f"{what} has been silent for {_SILENCE_S:g} s, and the virtual clock no longer waits for it")
+        source = f"the thread {threads[0].name!r}" if threads else "an open socket"
+        _warn(f"{source} has been silent for {_IDLE_TIMEOUT_S:g} s, and the virtual clock no longer waits for it")
 
     def _warn_if_blocked(self) -> None:
         """Warn if sleeping or blocking I/O stalled the loop past a timer. CPU work, such as an import, is ignored."""
-        blocked_s = time.monotonic() - self._resumed_s
-        self._resumed_s = math.inf
-        if blocked_s < _BLOCKED_S or time.thread_time() - self._resumed_cpu_s > blocked_s * _BLOCKED_CPU_SHARE:
+        blocked_s = time.monotonic() - self._resumed_at_s
+        self._resumed_at_s = math.inf
+        if (
+            blocked_s < _BLOCKED_WARNING_S
+            or time.thread_time() - self._resumed_cpu_s > blocked_s * _MAX_BLOCKED_CPU_SHARE
+        ):
             return
         if any(timer.when() <= self._loop.time() + blocked_s for timer in self._loop.timers()):
             _warn(f"async code has blocked the event loop for {blocked_s:.1f} s, and the virtual clock stood still")
 
 
-def _warn(what: str) -> None:
-    warnings.warn(f"{what}. To test with the real clock, use asyncio.run", VirtualClockWarning, stacklevel=2)
+def _warn(message: str) -> None:
+    warnings.warn(f"{message}. To test with the real clock, use asyncio.run", VirtualClockWarning, stacklevel=2)
 
 
 def run(main: Coroutine[Any, Any, Value]) -> Value:

@@ -4,13 +4,13 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 
 
 def compiled(name: str, directory: Path) -> Path:
     """Compile `name`.c of this folder into a directory. Needs a C compiler (cc)."""
     if shutil.which("cc") is None:
-        cannot("this needs a C compiler")
+        skip_or_fail("this needs a C compiler")
     source, library = Path(__file__).with_name(f"{name}.c"), directory / f"{name}.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl", "-lpthread"], check=True)
     return library

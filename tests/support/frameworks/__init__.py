@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.frameworks.conversation import Conversation
 
 FRAMEWORKS = {
@@ -23,14 +23,14 @@ _PACKAGES = {"openai_agents": "agents", "loop": "anthropic"}
 def require(framework: str) -> None:
     """Skip the test where the framework is not installed."""
     if find_spec(_PACKAGES.get(framework, framework)) is None:
-        cannot(f"{framework} is not installed: `make setup` brings it")
+        skip_or_fail(f"{framework} is not installed: `make setup` brings it")
 
 
 def python_with_google_adk() -> str:
     """The interpreter of the environment that has Google's ADK. Skips the test where there is none."""
     python = Path(sys.prefix) / "google-adk" / "bin" / "python"
     if not python.exists():
-        cannot("Google's ADK is not installed: `make google-adk` brings it")
+        skip_or_fail("Google's ADK is not installed: `make google-adk` brings it")
     return str(python)
 
 

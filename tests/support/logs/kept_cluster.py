@@ -44,7 +44,7 @@ class KeptCluster(MemoryCluster):
         return appended
 
     def _decide(self, partition: MemoryPartition) -> None:
-        self._keep(partition.number)
+        self._keep(partition.index)
         super()._decide(partition)
 
     def _keep(self, what: Event | int) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "tests" / "support" / "node"
@@ -22,7 +22,7 @@ def packages(part: str = "") -> Path:
     If this machine lacks something, the test is skipped, or fails where no suite may be skipped.
     """
     if shutil.which("node") is None or shutil.which("npm") is None:
-        cannot("there is no Node.js with npm")
+        skip_or_fail("there is no Node.js with npm")
     wanted = [FOLDER / part / "package.json", FOLDER / part / "package-lock.json"]
     built = BUILT.with_name(f"node-{part}") if part else BUILT
     mark = built / "installed"
@@ -32,7 +32,7 @@ def packages(part: str = "") -> Path:
             for path in wanted:
                 shutil.copy(path, built)
             if why := _failure_of(["npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts"], built):
-                cannot(f"npm cannot install {wanted[0].relative_to(ROOT)}: {why}")
+                skip_or_fail(f"npm cannot install {wanted[0].relative_to(ROOT)}: {why}")
             mark.write_text(digest)
     return built
 
@@ -48,7 +48,7 @@ def node_22() -> str:
     with _alone_in(built):
         while not (found := next((str(one) for one in places if one and _version_of(one) >= 22), None)):
             if not ways:
-                cannot(f"Node.js 22 cannot be installed: {why}")
+                skip_or_fail(f"Node.js 22 cannot be installed: {why}")
             why = _failure_of(ways.pop(0), built)
     return found
 

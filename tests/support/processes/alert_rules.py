@@ -6,14 +6,14 @@ import subprocess
 import yaml
 
 from tests.support.processes.verbs import ROOT
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 ALERTS = ROOT / "examples/alerts.yaml"
 RULES = {rule["alert"]: rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]}
 
 
 def program(name):
-    return shutil.which(name) or cannot(f"{name} is not installed")
+    return shutil.which(name) or skip_or_fail(f"{name} is not installed")
 
 
 def assert_alerts(folder, series, expected, query='ALERTS{alertstate="firing"}'):

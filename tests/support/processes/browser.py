@@ -7,7 +7,7 @@ import re
 import shutil
 from contextlib import closing, contextmanager
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
@@ -21,7 +21,7 @@ def tab(width=1280):
     from playwright.sync_api import sync_playwright
 
     if BROWSER is None:
-        cannot("no Chromium on this machine")
+        skip_or_fail("no Chromium on this machine")
     with sync_playwright() as playwright:
         options = {"args": _ONLY_LOOPBACK, "ignore_default_args": ["--hide-scrollbars"]}
         with closing(playwright.chromium.launch(executable_path=BROWSER, **options)) as browser:

@@ -7,7 +7,7 @@ from pathlib import Path
 from bench.harness.java_build import class_path
 from epochfence.broker.java import find_java
 from epochfence.errors import UsageError
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "tests" / "support" / "java"
@@ -22,7 +22,7 @@ def run(main: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         java = find_java()
         classpath = class_path(FOLDER, BUILT)
     except UsageError as error:
-        cannot(str(error))
+        skip_or_fail(str(error))
     # One core: the tests of two suites share this machine.
     command = [java, "-Xshare:auto", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dstdout.encoding=UTF-8"]
     command += ["-Dfile.encoding=UTF-8", "-cp", classpath, main, *arguments]

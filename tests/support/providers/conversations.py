@@ -42,7 +42,7 @@ class Replies(Script):
     def reply(self, answers: Sequence[str], texts: Sequence[str]) -> Any:
         reply = super().reply(answers, texts)
         if isinstance(reply, Exception):
-            self._left = iter([reply])  # a client may try again
+            self._remaining_calls = iter([reply])  # a client may try again
             raise reply
         return reply
 

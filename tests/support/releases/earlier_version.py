@@ -5,7 +5,7 @@ import subprocess
 import zipfile
 from pathlib import Path
 
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, environment
 
@@ -25,7 +25,7 @@ def unpack(directory: Path) -> Path:
     try:
         set_aside = _git("log", "--diff-filter=A", "--format=%H", "--", "schemas/earlier/1/decision.avsc").split()[-1]
     except (subprocess.CalledProcessError, IndexError, OSError):
-        cannot("the git history is missing: `git fetch --unshallow` gets it")
+        skip_or_fail("the git history is missing: `git fetch --unshallow` gets it")
     return unpack_commit(f"{set_aside.decode()}^", directory)
 
 
@@ -37,7 +37,7 @@ def unpack_commit(commit: str, directory: Path) -> Path:
     try:
         packed = _git("archive", "--format=zip", commit, "processor", "schemas", "topics")
     except (subprocess.CalledProcessError, OSError):
-        cannot("the git history is missing: `git fetch --unshallow` gets it")
+        skip_or_fail("the git history is missing: `git fetch --unshallow` gets it")
     zipfile.ZipFile(io.BytesIO(packed)).extractall(directory)
     return directory / "processor"
 

@@ -31,7 +31,7 @@ from typing import NamedTuple
 
 import pytest
 
-from epochfence.testing.brokers import SHORT_LIVED_JAVA
+from epochfence.testing.brokers import SHORT_LIVED_JVM_OPTIONS
 from tests.support.processes.verbs import PACKAGE_VARIABLE
 from tests.support.runner import rotation
 from tests.support.runner.failures import crashes, failed_tests, shortened
@@ -277,7 +277,7 @@ def main() -> int:
     if unknown:
         print(f"no such suite: {', '.join(unknown)}; there are {', '.join(SUITES)}", file=sys.stderr)
         return 2
-    os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JAVA} {QUICK_JAVA_START}"
+    os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JVM_OPTIONS} {QUICK_JAVA_START}"
     share = os.environ.get(rotation.VARIABLE) or rotation.derive_from_commit(ROOT)
     os.environ[rotation.VARIABLE] = share
     # A run that a test starts must not add to these files.

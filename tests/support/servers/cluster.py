@@ -11,9 +11,9 @@ from pathlib import Path
 from confluent_kafka.admin import AdminClient
 
 from epochfence.testing import brokers
-from epochfence.testing.brokers import FACE_VARIABLE, START_TIMEOUT_S, Cluster, cannot, unique_prefix
+from epochfence.testing.brokers import CLUSTER_KIND_VARIABLE, START_TIMEOUT_S, Cluster, skip_or_fail, unique_prefix
 
-__all__ = ["SHARED_VARIABLE", "START_TIMEOUT_S", "Cluster", "cannot", "forget", "provide", "unique_prefix"]
+__all__ = ["SHARED_VARIABLE", "START_TIMEOUT_S", "Cluster", "forget", "provide", "skip_or_fail", "unique_prefix"]
 
 
 SHARED_VARIABLE = "EPOCHFENCE_RING_CLUSTER"
@@ -25,9 +25,9 @@ def provide(directory: Path) -> Iterator[Cluster]:
     """The one that the suite shares, or as `epochfence.testing.brokers.provide`."""
     shared = os.environ.get(SHARED_VARIABLE)
     if shared:
-        yield Cluster(shared, os.environ.get(FACE_VARIABLE) or "local")
+        yield Cluster(shared, os.environ.get(CLUSTER_KIND_VARIABLE) or "local")
         return
-    with brokers.provide(directory, default="local") as cluster:
+    with brokers.provide_test_cluster(directory, default="local") as cluster:
         yield cluster
 
 

@@ -11,7 +11,7 @@ from epochfence.broker.java import find_java, find_maven
 from epochfence.broker.local import free_port
 from epochfence.errors import UsageError
 from tests.support.processes.verbs import ROOT
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 POM = ROOT / "tests/support/java/tools/pom.xml"
 BUILD_CLASS_PATH = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"
@@ -23,13 +23,13 @@ def java_command():
     try:
         java, maven = find_java(), find_maven()
     except UsageError as error:
-        cannot(str(error))
+        skip_or_fail(str(error))
     with tempfile.TemporaryDirectory() as folder:
         listed = Path(folder) / "class-path"
         command = [maven, "-B", "-q", "-ntp", "-f", POM, BUILD_CLASS_PATH, f"-Dmdep.outputFile={listed}"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
         if done.returncode != 0:
-            cannot(f"Maven could not fetch Kafka's tools: {done.stdout.strip()[-500:]}")
+            skip_or_fail(f"Maven could not fetch Kafka's tools: {done.stdout.strip()[-500:]}")
         return (java, "-Xmx256m", "-cp", listed.read_text().strip(os.pathsep + "\n"))
 
 

@@ -21,7 +21,7 @@ from sqlalchemy import Engine, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from epochfence.broker.local import free_port
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
@@ -165,7 +165,7 @@ def pooled(database: str) -> Iterator[str]:
     """The same database behind PgBouncer: two clients' transactions may run over one connection of the server."""
     pooler = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
     if pooler is None:
-        cannot("PgBouncer is not installed: Debian's package `pgbouncer`")
+        skip_or_fail("PgBouncer is not installed: Debian's package `pgbouncer`")
     url = make_url(database)
     port = free_port()
     with _directory() as directory:

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from epochfence.broker.local import free_port
-from tests.support.servers.cluster import cannot
+from tests.support.servers.cluster import skip_or_fail
 
 ARCHIVE = "io.apicurio:apicurio-registry-app:3.3.3:tar.gz:all"
 UNPACK = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:unpack"
@@ -102,7 +102,7 @@ def provide(directory: Path) -> Iterator[RegistryServer]:
     """A registry that runs, with its program and its data in `directory`."""
     java = find_java()
     if java is None:
-        cannot(f"the registry needs Java {JAVA_VERSION} or newer: set EPOCHFENCE_JAVA21_HOME to one")
+        skip_or_fail(f"the registry needs Java {JAVA_VERSION} or newer: set EPOCHFENCE_JAVA21_HOME to one")
     server = RegistryServer(java, unpack(directory / "program"), directory)
     try:
         server.start()
@@ -115,12 +115,12 @@ def unpack(program: Path) -> Path:
     """Has Maven fetch the archive (159 MB, once: it is kept in Maven's own cache) and unpack it."""
     maven = shutil.which("mvn")
     if maven is None:
-        cannot("the registry is fetched by Maven (mvn), and there is none")
+        skip_or_fail("the registry is fetched by Maven (mvn), and there is none")
     command = [maven, "-B", "-q", "-ntp", UNPACK, f"-Dartifact={ARCHIVE}", f"-DoutputDirectory={program}"]
     program.mkdir()
     done = subprocess.run(command, cwd=program, capture_output=True, text=True, timeout=DOWNLOAD_TIMEOUT_S, check=False)
     if done.returncode != 0:
-        cannot(f"Maven could not fetch the registry: {done.stdout.strip()[-500:]}")
+        skip_or_fail(f"Maven could not fetch the registry: {done.stdout.strip()[-500:]}")
     return program
 
 

@@ -26,7 +26,7 @@ from epochfence.log.kafka.acls_by_role import Acl
 from epochfence.settings import Settings, load_settings
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.cluster import START_TIMEOUT_S, Cluster, cannot
+from tests.support.servers.cluster import START_TIMEOUT_S, Cluster, skip_or_fail
 from tests.support.servers.topic_changes import set_topic
 
 SHARED_VARIABLE = "EPOCHFENCE_TEST_SECURE_BROKER"
@@ -150,7 +150,7 @@ def provide(directory: Path) -> Iterator[SecureBroker]:
     local = LocalBroker(directory)
     missing = local.missing()
     if missing:
-        cannot(missing)
+        skip_or_fail(missing)
     try:
         local.start(START_TIMEOUT_S, secure=True)
         yield _started(directory)

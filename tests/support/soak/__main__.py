@@ -17,7 +17,7 @@ from pathlib import Path
 
 from epochfence.clients import connect
 from epochfence.settings import Settings, load_settings
-from epochfence.testing.real_cluster import real_cluster
+from epochfence.testing.real_cluster import run_real_cluster
 from tests.support.soak.census import take_census
 from tests.support.soak.workload import Workload, kind_of
 
@@ -87,7 +87,7 @@ def main() -> int:
             settings = load_settings(
                 bootstrap_servers=options.kafka, topic_prefix=f"soak-{os.getpid()}.", retention_ms=options.retention_ms
             )
-            stack.enter_context(real_cluster(settings, options.kafka))
+            stack.enter_context(run_real_cluster(settings, options.kafka))
         return 0 if asyncio.run(soak(settings, options)) else 1
 
 

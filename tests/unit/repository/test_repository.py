@@ -19,7 +19,7 @@ import typer
 
 from epochfence.cli.main import COMMAND_GROUPS
 from epochfence.public import PUBLIC_API
-from epochfence.testing.brokers import cannot
+from epochfence.testing.brokers import skip_or_fail
 from tests.support.runner.suites import SUITES
 
 REPOSITORY = Path(__file__).parents[3]
@@ -407,7 +407,7 @@ def test_every_test_belongs_to_a_suite_that_runs() -> None:
 def tracked_texts() -> Iterator[tuple[str, str]]:
     listed = subprocess.run(["git", "ls-files"], cwd=REPOSITORY, capture_output=True, text=True, check=False)
     if listed.returncode != 0:
-        cannot("not a git checkout: an sdist has nothing more to say here")
+        skip_or_fail("not a git checkout: an sdist has nothing more to say here")
     for name in listed.stdout.splitlines():
         path = REPOSITORY / name
         if path.is_file() and path != Path(__file__):

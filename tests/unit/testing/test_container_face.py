@@ -7,7 +7,7 @@ import pytest
 from testcontainers.core.config import testcontainers_config
 from testcontainers.core.container import DockerContainer
 
-from epochfence.testing.brokers import container
+from epochfence.testing.brokers import run_container_broker
 
 
 @pytest.mark.parametrize(("told", "reaper"), [(None, False), ("false", True)])
@@ -29,7 +29,7 @@ def test_only_its_own_container_does_without_the_reaper(
     monkeypatch.setattr(DockerContainer, "start", start)
     monkeypatch.delenv("EPOCHFENCE_REQUIRE_ALL_RINGS", raising=False)
     variables.pop("EPOCHFENCE_REQUIRE_ALL_RINGS", None)
-    with pytest.raises(pytest.skip.Exception, match="no engine"), container():
+    with pytest.raises(pytest.skip.Exception, match="no engine"), run_container_broker():
         pass
     assert seen == [reaper]
     assert not testcontainers_config.ryuk_disabled

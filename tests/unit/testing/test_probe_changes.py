@@ -6,7 +6,7 @@ from itertools import pairwise, starmap
 
 import pytest
 
-from epochfence.testing.probing.changes import Change, can_compare_amounts
+from epochfence.testing.probing.changes import StateChange, has_stable_sum_delta
 
 
 @dataclass
@@ -37,10 +37,10 @@ def test_only_one_effect_is_like_a_healthy_call(form, is_reset):
             ids.clear()
         before = FORMS[form](ids)
         ids.extend(str(uuid.uuid4()) for _ in range(effects))
-        return Change.between(before, FORMS[form](ids))
+        return StateChange.between(before, FORMS[form](ids))
 
     healthy = [change(1), change(1)]
-    assert [change(effects).is_like(healthy) for effects in (0, 1, 2)] == [False, True, False]
+    assert [change(effects).matches(healthy) for effects in (0, 1, 2)] == [False, True, False]
 
 
 SHOPS = {
@@ -54,7 +54,7 @@ SHOPS = {
 @pytest.mark.parametrize("form", SHOPS)
 def test_a_new_row_does_not_hide_a_doubled_decrement(form):
     states = [SHOPS[form](stock, list(range(orders))) for orders, stock in enumerate((100, 99, 98, 97, 95))]
-    *healthy, single, doubled = starmap(Change.between, pairwise(states))
-    assert single.is_like(healthy)
-    assert not doubled.is_like(healthy)
-    assert can_compare_amounts(healthy) == (form != "serial ids")
+    *healthy, single, doubled = starmap(StateChange.between, pairwise(states))
+    assert single.matches(healthy)
+    assert not doubled.matches(healthy)
+    assert has_stable_sum_delta(healthy) == (form != "serial ids")

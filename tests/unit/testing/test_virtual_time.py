@@ -111,7 +111,7 @@ def test_a_healthy_tool_with_real_work_is_in_time_and_the_clock_then_jumps_again
 
 
 def test_a_silent_socket_is_skipped_with_a_warning(monkeypatch) -> None:
-    monkeypatch.setattr(virtual_time, "_SILENCE_S", 0.05)
+    monkeypatch.setattr(virtual_time, "_IDLE_TIMEOUT_S", 0.05)
 
     async def scene() -> None:
         async with await asyncio.start_server(print, "127.0.0.1", 0):

@@ -8,7 +8,7 @@ In the texts, `observe`, `reset=`, `limit=` and `network=` are arguments of `pro
 
 from epochfence.stories.probe_report import ProbeCheck
 
-FIXES = {
+FIX_BY_CHECK = {
     ProbeCheck.FENCE_OPENS: "Correct the tool as the message says. No fence opens with it.",
     ProbeCheck.EFFECT: (
         "Choose arguments that the backend accepts and that change something, and let observe read that. If an earlier "
@@ -62,58 +62,64 @@ FIXES = {
     ),
 }
 
-RECORDS = (
+UNDO_RECORDS_HINT = (
     "If the difference is only a record of the undo (a refund, a cancelled row, a version) or the order of rows, the "
     "undo may be right: let observe return only what is in force, sorted."
 )
-UNSTEADY = "Let observe return plain values in a fixed order, without clocks, counters or the writes of other tests."
-HELPER = "Correct this function of your test. A plain function runs in another thread, and an async one does not."
-HANG = "Give each request a timeout. If the function is only slow, raise limit=."
-REUSED_KEY = (
+UNSTABLE_STATE_FIX = (
+    "Let observe return plain values in a fixed order, without clocks, counters or the writes of other tests."
+)
+BROKEN_CALLBACK_FIX = (
+    "Correct this function of your test. A plain function runs in another thread, and an async one does not."
+)
+HANG_FIX = "Give each request a timeout. If the function is only slow, raise limit=."
+REUSED_KEY_FIX = (
     "After an undo the model may call again, and would be told of a success that has no effect. Send this_call().uuid "
     "as the idempotency key, not a value made from the arguments."
 )
-EARLY_RETURN = (
+EARLY_RETURN_NOTE = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"
 )
-EFFECT_AFTER_ANSWER = (
+DELAYED_EFFECT_NOTE = (
     "the effect follows the answer, and an undo in between misses it. A call that is given up is undone again after "
     "settle, but a rollback runs the undo only once: let the undo cancel a pending job, or raise until it has ended"
 )
-DECLINED = "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
+DECLINED_REQUEST_FIX = (
+    "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
+)
 
-NOT_REACHED = (
+COVERAGE_NOTE = (
     "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, background threads "
     "and inner fenced calls"
 )
-VARYING_NUMBERS = (
+VARYING_NUMBERS_NOTE = (
     "numbers such as ids differ between equal calls, so a counter that changes twice may go unnoticed: give a reset=, "
     "or leave those numbers out of observe"
 )
-KEPT_SESSION = (
+PERSISTENT_CONNECTION_NOTE = (
     "the connection to {} was not broken, because it outlives the call and its client may not reconnect. To probe it, "
     "let the tool connect for each call in this test"
 )
-OWN_RETRY = (
+SDK_RETRY_FIX = (
     "If the effect is doubled, the SDK or the tool has sent its request again. Turn those retries off (slack_sdk: "
     "retry_handlers=[], redis-py: retry=Retry(NoBackoff(), 0), PyGithub: retry=None, boto3: total_max_attempts=1), or "
     "send this_call().uuid as an idempotency key. If a part is missing, let the tool raise the error that it catches."
 )
-NO_REFUSAL = (
+FALSE_REFUSAL_FIX = (
     "The failed request was not the first: the SDK has reconnected for a retry, or the tool polls or reads back after "
     "its write. Turn the SDK's retries off. Declare no_effect=is_refusal only if the write is the last request, and "
     "never let no_effect= or refused= cover a broken connection."
 )
-FENCE_RETRY = (
+FENCE_RETRY_FIX = (
     "The fence retries the whole tool. Give each of its writes an idempotency key, such as "
     "this_call().uuid_for('label'), and let a retry complete what is missing. Or make each write a tool of its own."
 )
-HALF_DONE = (
+PARTIAL_EFFECT_FIX = (
     "A lookup must answer only for a complete effect, and return None only if there is no part of it. Let it raise in "
     "between, or make each write a tool of its own. If the effect is doubled, turn the SDK's retries off."
 )
-NO_RECONNECT = (
+NO_RECONNECT_FIX = (
     "Use a client or a pool that reconnects, or connect in each call. If a circuit breaker has opened, close it in "
     "reset=. network=False leaves this check out."
 )

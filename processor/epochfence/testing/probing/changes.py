@@ -14,81 +14,81 @@ from functools import reduce
 from operator import and_
 from typing import Any, NamedTuple
 
-_NUMBER = re.compile(r"-?\d{1,15}(\.\d+)?")
-_DEEPEST = 12
+_NUMBER_PATTERN = re.compile(r"-?\d{1,15}(\.\d+)?")
+_MAX_DEPTH = 12
 _Path = tuple[object, ...]
 
 
-class Change(NamedTuple):
+class StateChange(NamedTuple):
     """The difference between two backend states, each flattened to a multiset of strings."""
 
-    added: Counter[str]
-    growth: int
+    added_values: Counter[str]
+    count_delta: int
     """The change in the number of values. Detects a duplicate record."""
-    amount: Decimal
+    sum_delta: Decimal
     """The change in the sum of all numbers. Detects a duplicate increment."""
-    steps: frozenset[tuple[_Path, Decimal]]
+    number_deltas: frozenset[tuple[_Path, Decimal]]
     """(path, delta) for each number changed in place. In `sum_delta`, a new record's numbers can mask these."""
 
     @classmethod
-    def between(cls, before: Any, after: Any) -> "Change":
+    def between(cls, before: Any, after: Any) -> "StateChange":
         """Compute the change between two results of the user's `observe` function."""
-        old = Counter(_values_in(before))
-        new = Counter(_values_in(after))
-        amount = round(_sum_of(new) - _sum_of(old), 6)
-        return cls(new - old, new.total() - old.total(), amount, frozenset(_list_steps(before, after)))
+        old = Counter(_flatten(before))
+        new = Counter(_flatten(after))
+        sum_delta = round(_sum_numbers(new) - _sum_numbers(old), 6)
+        return cls(new - old, new.total() - old.total(), sum_delta, frozenset(_iter_number_deltas(before, after)))
 
-    def is_like(self, healthy: "Sequence[Change]") -> bool:
+    def matches(self, baselines: "Sequence[StateChange]") -> bool:
         """Return whether this change has every property that the baselines agree on."""
-        growths = {change.growth for change in healthy}
-        amounts = {change.amount for change in healthy}
-        has_growth = len(growths) > 1 or self.growth in growths
-        has_amount = len(amounts) > 1 or self.amount in amounts or amounts == {0}
-        has_values = reduce(and_, (change.added for change in healthy)) <= self.added
-        has_steps = reduce(and_, (change.steps for change in healthy)) <= self.steps
-        return has_growth and has_amount and has_values and has_steps
+        count_deltas = {change.count_delta for change in baselines}
+        sum_deltas = {change.sum_delta for change in baselines}
+        count_matches = len(count_deltas) > 1 or self.count_delta in count_deltas
+        sum_matches = len(sum_deltas) > 1 or self.sum_delta in sum_deltas or sum_deltas == {0}
+        has_common_values = reduce(and_, (change.added_values for change in baselines)) <= self.added_values
+        has_common_deltas = reduce(and_, (change.number_deltas for change in baselines)) <= self.number_deltas
+        return count_matches and sum_matches and has_common_values and has_common_deltas
 
 
-def can_compare_amounts(healthy: Sequence[Change]) -> bool:
+def has_stable_sum_delta(baselines: Sequence[StateChange]) -> bool:
     """Return False if numbers such as serial ids vary between baselines, which can mask a duplicate increment."""
-    return len({change.amount for change in healthy}) <= 1
+    return len({change.sum_delta for change in baselines}) <= 1
 
 
-def _list_steps(before: Any, after: Any, path: _Path = ()) -> Iterator[tuple[_Path, Decimal]]:
+def _iter_number_deltas(before: Any, after: Any, path: _Path = ()) -> Iterator[tuple[_Path, Decimal]]:
     """Yield (path, delta) for changed numbers. Match mappings by key, and other equal-sized containers by index."""
-    if len(path) >= _DEEPEST or isinstance(before, Set | bytes | bytearray):
+    if len(path) >= _MAX_DEPTH or isinstance(before, Set | bytes | bytearray):
         return
     if isinstance(before, Mapping) and isinstance(after, Mapping):
         for key in before.keys() & after.keys():
-            yield from _list_steps(before[key], after[key], (*path, key))
+            yield from _iter_number_deltas(before[key], after[key], (*path, key))
         return
-    old_parts, new_parts = _parts_of(before), _parts_of(after)
-    if old_parts is None or new_parts is None:
+    old_children, new_children = _get_children(before), _get_children(after)
+    if old_children is None or new_children is None:
         old, new = str(before), str(after)
-        if old != new and _NUMBER.fullmatch(old) and _NUMBER.fullmatch(new):
+        if old != new and _NUMBER_PATTERN.fullmatch(old) and _NUMBER_PATTERN.fullmatch(new):
             yield path, round(Decimal(new) - Decimal(old), 6)
-    elif len(old_parts) == len(new_parts):
-        for position, (old_part, new_part) in enumerate(zip(old_parts, new_parts, strict=True)):
-            yield from _list_steps(old_part, new_part, (*path, position))
+    elif len(old_children) == len(new_children):
+        for position, (old_child, new_child) in enumerate(zip(old_children, new_children, strict=True)):
+            yield from _iter_number_deltas(old_child, new_child, (*path, position))
 
 
-def _sum_of(values: Counter[str]) -> Decimal:
-    return sum(map(Decimal, filter(_NUMBER.fullmatch, values.elements())), Decimal(0))
+def _sum_numbers(values: Counter[str]) -> Decimal:
+    return sum(map(Decimal, filter(_NUMBER_PATTERN.fullmatch, values.elements())), Decimal(0))
 
 
-def _values_in(state: Any, depth: int = 0) -> Iterator[str]:
+def _flatten(state: Any, depth: int = 0) -> Iterator[str]:
     if isinstance(state, bytes | bytearray):
         state = state.decode("latin-1")
-    parts = _parts_of(state) if depth < _DEEPEST else None
-    if parts is None:
+    children = _get_children(state) if depth < _MAX_DEPTH else None
+    if children is None:
         yield from str(state).splitlines()
         return
     yield type(state).__name__  # an empty record counts too
-    for part in parts:
-        yield from _values_in(part, depth + 1)
+    for child in children:
+        yield from _flatten(child, depth + 1)
 
 
-def _parts_of(state: Any) -> list[Any] | None:
+def _get_children(state: Any) -> list[Any] | None:
     """Return the items or fields of a container, or None for a scalar."""
     if isinstance(state, str):
         return None

@@ -19,15 +19,15 @@ from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
-from epochfence.testing.probing.invoking import Invoker
-from epochfence.testing.probing.network import play_network_faults
+from epochfence.testing.probing.invoking import ToolInvoker
+from epochfence.testing.probing.network import check_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession, ProbeStoppedError
-from epochfence.testing.probing.states import contrasted
+from epochfence.testing.probing.states import format_difference
 from epochfence.testing.probing.workers import run_detached
 from epochfence.testing.virtual_time import VirtualTimeLoop
 
-_SHORTEST_LIMIT_S = 5.0
+_MIN_HANG_TIMEOUT_S = 5.0
 
 
 async def probe(
@@ -70,24 +70,24 @@ async def probe(
         report = asyncio.run(probe(book, {"seat": 12}, observe=lambda: seats))
         assert report.ok, report
     """
-    invoker = Invoker(tool, context)
+    invoker = ToolInvoker(tool, context)
     must_be_function(observe, "observe")
     if reset is not None:
         must_be_function(reset, "reset")
     session = ProbeSession(
         invoker,
-        _by_name("arguments", arguments),
+        _require_mapping("arguments", arguments),
         observe=observe,
         reset=reset,
-        refused=None if refused is None else _by_name("refused", refused),
-        other=None if other is None else _by_name("other", other),
-        limit_s=_limit_s(invoker, limit),
+        refused_overrides=None if refused is None else _require_mapping("refused", refused),
+        sibling_overrides=None if other is None else _require_mapping("other", other),
+        hang_timeout_s=_resolve_hang_timeout_s(invoker, limit),
     )
     if not network:
         session.results.add_skip(ProbeCheck.NETWORK_FAULTS, "network=False")
     loop = asyncio.get_running_loop()
     with loop.at_real_speed() if isinstance(loop, VirtualTimeLoop) else nullcontext():
-        await _run(session)
+        await _run_probe(session)
     return ProbeReport(session.results)
 
 
@@ -106,7 +106,7 @@ def probe_blocking(
     """Run `probe` from synchronous code. Also accepts async tools. **This makes real writes.**"""
     if find_running_loop() is not None:
         raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
-    probing = probe(
+    coroutine = probe(
         tool,
         arguments,
         observe=observe,
@@ -117,26 +117,26 @@ def probe_blocking(
         limit=limit,
         network=network,
     )
-    return run_detached(probing)
+    return run_detached(coroutine)
 
 
-def _by_name(option: str, arguments: object) -> dict[str, Any]:
+def _require_mapping(option: str, arguments: object) -> dict[str, Any]:
     if not isinstance(arguments, Mapping):
         raise UsageError(f'{option} is a {type(arguments).__name__}: give the arguments by name, as {{"seat": 12}}')
     return dict(arguments)
 
 
-def _limit_s(invoker: Invoker, limit: float | None) -> float:
+def _resolve_hang_timeout_s(invoker: ToolInvoker, limit: float | None) -> float:
     if limit is None:
         tool = invoker.tool
-        return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _SHORTEST_LIMIT_S)
+        return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _MIN_HANG_TIMEOUT_S)
     must_be(int, float, limit=limit)
     if not 0 < limit < math.inf:
         raise UsageError(f"limit is {limit}: it must be a number of seconds above 0")
     return limit
 
 
-def _why_not_applicable(session: ProbeSession, check: ProbeCheck) -> str | None:
+def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
     tool = session.tool
     if check.startswith("undo-") and tool.undo is None:
         return "the tool has no undo"
@@ -144,33 +144,33 @@ def _why_not_applicable(session: ProbeSession, check: ProbeCheck) -> str | None:
         return "the tool has no lookup"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
         return "the tool does not say idempotent=True"
-    if check is ProbeCheck.REFUSAL and session.refused is None:
+    if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
     needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
         check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
     )
-    if needs_equal_call and not session.has_neighbour:
+    if needs_equal_call and not session.can_make_sibling:
         return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
     return None
 
 
-async def _run(session: ProbeSession) -> None:
+async def _run_probe(session: ProbeSession) -> None:
     results = session.results
     for check in ProbeCheck:
-        if (reason := _why_not_applicable(session, check)) is not None:
+        if (reason := _find_skip_reason(session, check)) is not None:
             results.add_skip(check, reason)
-    with session.checking(ProbeCheck.FENCE_OPENS):
+    with session.run_check(ProbeCheck.FENCE_OPENS):
         _require_fence_opens(session.tool)
     try:
-        with session.checking(ProbeCheck.EFFECT, is_complete=False):
-            await session.begin_scenario()
-        initial = session.start
-        why_the_rest_is_skipped = await _play_scenarios(session)
-        results.left_behind = _left_behind(session, initial)
+        with session.run_check(ProbeCheck.EFFECT, record_pass=False):
+            await session.start_scenario()
+        initial_state = session.start_state
+        skip_reason = await _run_scenarios(session)
+        results.left_behind = _describe_leftovers(session, initial_state)
     except ProbeStoppedError:
-        why_the_rest_is_skipped = "the probe had to stop"
+        skip_reason = "the probe had to stop"
     for check in ProbeCheck:
-        results.add_skip(check, why_the_rest_is_skipped)
+        results.add_skip(check, skip_reason)
 
 
 def _require_fence_opens(tool: FencedTool) -> None:
@@ -182,36 +182,36 @@ def _require_fence_opens(tool: FencedTool) -> None:
         raise CheckFailedError(f"Fence.open would refuse the tool: {error}") from error
 
 
-async def _play_scenarios(session: ProbeSession) -> str:
+async def _run_scenarios(session: ProbeSession) -> str:
     """Run the applicable scenarios, and return the skip reason for any check left without a result."""
-    for check, play, needs in SCENARIOS:
+    for check, run_scenario, prerequisites in SCENARIOS:
         if check in session.results.skipped or session.has_failed(
-            ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *needs
+            ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *prerequisites
         ):
             continue
-        obstacle = ""
+        stop_reason = ""
         try:
-            with session.checking(check):
-                await play(session)
+            with session.run_check(check):
+                await run_scenario(session)
         except CannotRepeatError as error:
-            obstacle = f"{error}. Give a reset= that lets the backend accept it"
-            warnings.warn(f"the probe of {session.tool.name} is incomplete: {obstacle}", stacklevel=4)
-        with session.checking(check, is_complete=False):
+            stop_reason = f"{error}. Give a reset= that lets the backend accept it"
+            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=4)
+        with session.run_check(check, record_pass=False):
             if not await session.clean_up():
-                obstacle = obstacle or "the undo could not restore the backend: give reset="
-            await session.begin_scenario()
-        if obstacle:
+                stop_reason = stop_reason or "the undo could not restore the backend: give reset="
+            await session.start_scenario()
+        if stop_reason:
             if not session.results.findings:
-                session.results.incomplete = obstacle
-            return obstacle
+                session.results.incomplete = stop_reason
+            return stop_reason
     if ProbeCheck.EFFECT in session.results.passed and ProbeCheck.NETWORK_FAULTS not in session.results.skipped:
-        await play_network_faults(session)
+        await check_network_faults(session)
     return "correct the failed checks first"
 
 
-def _left_behind(session: ProbeSession, initial: Any) -> str:
-    if session.start != initial:
-        before, after = contrasted(initial, session.start)
+def _describe_leftovers(session: ProbeSession, initial_state: Any) -> str:
+    if session.start_state != initial_state:
+        before, after = format_difference(initial_state, session.start_state)
         return f"observe now shows {after}, and before the probe it showed {before}"
     if session.has_failed(ProbeCheck.EFFECT) and session.results.calls:
         return "perhaps the effect of one call, which observe does not show"

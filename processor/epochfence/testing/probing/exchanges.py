@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from enum import Enum
 from weakref import WeakKeyDictionary, WeakSet
 
-_LONGEST_OUTAGE_S = 10.0
-_MOST_REFUSALS = 300
+_MAX_OUTAGE_S = 10.0
+_MAX_REFUSALS = 300
 """A simulated outage ends at either limit, because a tool may retry forever."""
 
 CLOSE_HEADER = b"Connection: close\r\n"
@@ -26,16 +26,16 @@ _TLS_RECORD = re.compile(rb"[\x14-\x17]\x03[\x01-\x03]")
 _TOKEN_IN_PATH = re.compile(r"(?<=/)[^/.]{20}[^/]*")
 
 
-class Fault(Enum):
+class NetworkFault(Enum):
     """A fault to inject at an exchange. The value is a message template for the report."""
 
-    ANSWER_LOST = "the answer to {} is lost"
-    ANSWER_LOST_AND_SERVER_GONE = "the answer to {} is lost, and the server is gone"
-    SERVER_GONE_AFTER_ANSWER = "the server is gone after its answer to {}"
+    RESPONSE_LOST = "the answer to {} is lost"
+    RESPONSE_LOST_THEN_OUTAGE = "the answer to {} is lost, and the server is gone"
+    OUTAGE_AFTER_RESPONSE = "the server is gone after its answer to {}"
 
 
 @dataclass
-class Exchange:
+class NetworkExchange:
     """One request and its response, numbered from 1.
 
     `request` appears in the report, so it holds only a method and path or a command: no query, headers or body.
@@ -44,13 +44,13 @@ class Exchange:
     number: int
     request: str
     peer: str
-    is_answered: bool = False
+    has_response: bool = False
 
     def __str__(self) -> str:
         return f"exchange {self.number} ({self.request} to {self.peer})"
 
 
-def _request_in(data: bytes) -> str:
+def _summarize_request(data: bytes) -> str:
     if http := _HTTP_REQUEST.match(data):
         return f"{http[1].decode()} {_TOKEN_IN_PATH.sub('…', http[2].decode())}"
     if command := _REDIS_COMMAND.match(data) or _SMTP_COMMAND.match(data):
@@ -68,27 +68,32 @@ class Traffic:
     """
 
     def __init__(
-        self, fault: Fault | None = None, at: int = 0, *, spared: Collection[object] = (), ends_keep_alive: bool = False
+        self,
+        fault: NetworkFault | None = None,
+        fault_exchange: int = 0,
+        *,
+        exempt: Collection[object] = (),
+        disable_keep_alive: bool = False,
     ) -> None:
-        self.exchanges: list[Exchange] = []
+        self.exchanges: list[NetworkExchange] = []
         self.connections: WeakSet[object] = WeakSet()
-        self.sessions: WeakKeyDictionary[object, str] = WeakKeyDictionary()
+        self.stateful_connections: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         """The peer of each connection that is neither HTTP/1 nor Redis. Such clients may never reconnect."""
-        self.played = ""
+        self.injected_fault = ""
         """A description of the fault for the report. Empty until it has been injected."""
-        self.ends_keep_alive = ends_keep_alive
+        self.disable_keep_alive = disable_keep_alive
         self.fault = fault
-        self._at = at
-        self._ignored = WeakSet(spared)
-        self._waiting: WeakKeyDictionary[object, Exchange] = WeakKeyDictionary()
-        self._gone_until_s = 0.0
+        self._fault_exchange = fault_exchange
+        self._ignored = WeakSet(exempt)
+        self._pending_exchanges: WeakKeyDictionary[object, NetworkExchange] = WeakKeyDictionary()
+        self._outage_until_s = 0.0
         self._refusals = 0
         self._is_backing_off = False
         self._lock = threading.Lock()
 
-    def admit(self) -> bool:
+    def try_reach_server(self) -> bool:
         """Return True if the server is reachable. During a simulated outage, count a refusal and return False."""
-        if time.monotonic() >= self._gone_until_s or self._refusals >= _MOST_REFUSALS:
+        if time.monotonic() >= self._outage_until_s or self._refusals >= _MAX_REFUSALS:
             return True
         self._refusals += 1
         self._is_backing_off = True
@@ -104,40 +109,40 @@ class Traffic:
     def record_send(self, connection: object, peer: str, data: bytes) -> bool:
         """Record a send that starts with `data`. Return False if the caller must break the connection instead."""
         with self._lock:
-            if connection in self._waiting or connection in self._ignored:
+            if connection in self._pending_exchanges or connection in self._ignored:
                 return True
             if _TLS_RECORD.match(data) or data.startswith(b"CONNECT "):
                 # Encrypted or tunneled: the requests are recorded in plaintext at the TLS layer.
                 self._ignored.add(connection)
                 return True
-            if not self.admit():
+            if not self.try_reach_server():
                 return False
             if connection not in self.connections and not (_HTTP_REQUEST.match(data) or _REDIS_COMMAND.match(data)):
-                self.sessions[connection] = peer
+                self.stateful_connections[connection] = peer
             self.connections.add(connection)
-            self.exchanges.append(Exchange(len(self.exchanges) + 1, _request_in(data), peer))
-            self._waiting[connection] = self.exchanges[-1]
+            self.exchanges.append(NetworkExchange(len(self.exchanges) + 1, _summarize_request(data), peer))
+            self._pending_exchanges[connection] = self.exchanges[-1]
             return True
 
     def release(self, connection: object) -> None:
         """Drop the pending exchange: other code sent on this connection, so the response may not be the tool's."""
-        self._waiting.pop(connection, None)
+        self._pending_exchanges.pop(connection, None)
 
-    def awaits_answer(self, connection: object) -> bool:
-        return connection in self._waiting
+    def is_awaiting_response(self, connection: object) -> bool:
+        return connection in self._pending_exchanges
 
-    def record_answer(self, connection: object, data: bytes) -> bytes | None:
+    def record_response(self, connection: object, data: bytes) -> bytes | None:
         """Record the start of a response. Return the bytes to deliver, or None to break the connection."""
-        exchange = self._waiting.pop(connection, None)
+        exchange = self._pending_exchanges.pop(connection, None)
         if exchange is None:
             return data
-        exchange.is_answered = True
-        if self.fault is not None and exchange.number == self._at:
-            self.played = self.fault.value.format(exchange)
-            if self.fault is not Fault.ANSWER_LOST:
-                self._gone_until_s = time.monotonic() + _LONGEST_OUTAGE_S
-            if self.fault is not Fault.SERVER_GONE_AFTER_ANSWER:
+        exchange.has_response = True
+        if self.fault is not None and exchange.number == self._fault_exchange:
+            self.injected_fault = self.fault.value.format(exchange)
+            if self.fault is not NetworkFault.RESPONSE_LOST:
+                self._outage_until_s = time.monotonic() + _MAX_OUTAGE_S
+            if self.fault is not NetworkFault.OUTAGE_AFTER_RESPONSE:
                 return None
-        if self.ends_keep_alive and (status := _FINAL_STATUS_LINE.match(data)):
+        if self.disable_keep_alive and (status := _FINAL_STATUS_LINE.match(data)):
             return status[0] + CLOSE_HEADER + data[status.end() :]
         return data

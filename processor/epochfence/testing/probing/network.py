@@ -17,219 +17,225 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
-from epochfence.testing.probing.changes import Change, can_compare_amounts
-from epochfence.testing.probing.exchanges import Exchange, Fault, Traffic
+from epochfence.testing.probing.changes import StateChange, has_stable_sum_delta
+from epochfence.testing.probing.exchanges import NetworkExchange, NetworkFault, Traffic
 from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
-from epochfence.testing.probing.states import contrasted
+from epochfence.testing.probing.states import format_difference
 
 _CONTROL_CALLS = 3
 """Extra baseline calls to run before reporting a mismatch. Two baselines can share a timestamp by chance."""
-_RETRIES = 2
+_MAX_RETRIES = 2
 
 
-async def play_network_faults(probe: ProbeSession) -> None:
+async def check_network_faults(session: ProbeSession) -> None:
     """Run the check until its first failure, and record the result in the session."""
     check = ProbeCheck.NETWORK_FAULTS
-    if not probe.has_seen_exchange:
-        probe.results.add_skip(check, f"the tool made no exchange that the probe can break. {advice.NOT_REACHED}")
+    if not session.has_seen_exchange:
+        session.results.add_skip(check, f"the tool made no exchange that the probe can break. {advice.COVERAGE_NOTE}")
         return
-    if probe.results.findings:
+    if session.results.findings:
         return
-    faults = _NetworkFaults(probe)
+    runner = _NetworkFaultRunner(session)
     try:
-        with probe.checking(check, is_complete=False):
-            await faults.play_all()
+        with session.run_check(check, record_pass=False):
+            await runner.run_all()
     except CannotRepeatError as error:
-        probe.results.add_skip(check, f"{error}: give a reset= that lets the tool repeat its call")
-        probe.results.add_note("not every network fault was played, so a retry by the tool's SDK may go unnoticed")
+        session.results.add_skip(check, f"{error}: give a reset= that lets the tool repeat its call")
+        session.results.add_note("not every network fault was played, so a retry by the tool's SDK may go unnoticed")
     else:
-        if faults.played:
-            probe.results.add_pass(check)
-        probe.results.add_skip(check, "the tool has no connection that the probe may break")
-    probe.results.network = f"faults played: {faults.played}. {advice.NOT_REACHED}"
-    with probe.checking(check, is_complete=False):
-        await probe.clean_up()
-        await probe.begin_scenario()
+        if runner.injected_count:
+            session.results.add_pass(check)
+        session.results.add_skip(check, "the tool has no connection that the probe may break")
+    session.results.network = f"faults played: {runner.injected_count}. {advice.COVERAGE_NOTE}"
+    with session.run_check(check, record_pass=False):
+        await session.clean_up()
+        await session.start_scenario()
 
 
-def _without_repeated_polls(exchanges: list[Exchange]) -> list[Exchange]:
+def _drop_repeated_polls(exchanges: list[NetworkExchange]) -> list[NetworkExchange]:
     """Reduce each run of identical GET requests to its first two and its last."""
-    chosen = []
-    for (request, _), equal in groupby(exchanges, lambda exchange: (exchange.request, exchange.peer)):
-        run = list(equal)
+    selected = []
+    for (request, _), group in groupby(exchanges, lambda exchange: (exchange.request, exchange.peer)):
+        repeats = list(group)
         if request.startswith("GET "):
-            del run[2:-1]
-        chosen += run
-    return chosen
+            del repeats[2:-1]
+        selected += repeats
+    return selected
 
 
-class _NetworkFaults:
-    def __init__(self, probe: ProbeSession) -> None:
-        self.played = 0
-        self._probe = probe
-        self._tool = probe.tool
-        self._spared: WeakSet[object] = WeakSet()
-        self._healthy: list[Change] = []
-        self._healthy_s: list[float] = []
-        self._example: tuple[Any, Any] = (None, None)
+class _NetworkFaultRunner:
+    def __init__(self, session: ProbeSession) -> None:
+        self.injected_count = 0
+        self._session = session
+        self._tool = session.tool
+        self._exempt: WeakSet[object] = WeakSet()
+        self._baselines: list[StateChange] = []
+        self._baseline_durations_s: list[float] = []
+        self._last_baseline_states: tuple[Any, Any] = (None, None)
         """The (before, after) states, shown in the report as the expected change."""
         self._last_fault = ""
-        self._began_s = 0.0
+        self._call_started_s = 0.0
 
-    async def play_all(self) -> None:
-        first = await self._play_healthy()
-        counted = await self._play_healthy()
+    async def run_all(self) -> None:
+        warm_up = await self._run_baseline()
+        reference = await self._run_baseline()
         # Do not break reused connections of stateful protocols: their clients may never reconnect.
-        kept = first.connections & counted.connections
-        for connection in kept & WeakSet(counted.sessions):
-            self._spared.add(connection)
-            self._probe.results.add_note(advice.KEPT_SESSION.format(counted.sessions[connection]))
-        if self._spared:
-            counted = await self._play_healthy()
-        keeps_alive = bool(kept - self._spared)
+        reused_connections = warm_up.connections & reference.connections
+        for connection in reused_connections & WeakSet(reference.stateful_connections):
+            self._exempt.add(connection)
+            self._session.results.add_note(
+                advice.PERSISTENT_CONNECTION_NOTE.format(reference.stateful_connections[connection])
+            )
+        if self._exempt:
+            reference = await self._run_baseline()
+        uses_keep_alive = bool(reused_connections - self._exempt)
 
-        answered = [exchange for exchange in counted.exchanges if exchange.is_answered]
-        chosen = _without_repeated_polls(answered)
-        for fault in Fault:
-            ends_keep_alive = fault is Fault.SERVER_GONE_AFTER_ANSWER
-            for exchange in chosen:
+        completed = [exchange for exchange in reference.exchanges if exchange.has_response]
+        selected = _drop_repeated_polls(completed)
+        for fault in NetworkFault:
+            disable_keep_alive = fault is NetworkFault.OUTAGE_AFTER_RESPONSE
+            for exchange in selected:
                 # The previous fault closed the keep-alive connection. Reopen it with a baseline call, so that the
                 # exchange numbers match the reference.
-                if keeps_alive and self.played:
-                    await self._play_healthy(ends_keep_alive=ends_keep_alive)
-                await self._play(Traffic(fault, exchange.number, spared=self._spared, ends_keep_alive=ends_keep_alive))
-        if keeps_alive:
-            await self._play_healthy()
-        is_restored = self._probe.has_reset or self._tool.undo is not None
-        if not is_restored and not can_compare_amounts(self._healthy):
-            self._probe.results.add_note(advice.VARYING_NUMBERS)
+                if uses_keep_alive and self.injected_count:
+                    await self._run_baseline(disable_keep_alive=disable_keep_alive)
+                await self._run_with_fault(
+                    Traffic(fault, exchange.number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
+                )
+        if uses_keep_alive:
+            await self._run_baseline()
+        can_restore = self._session.has_reset or self._tool.undo is not None
+        if not can_restore and not has_stable_sum_delta(self._baselines):
+            self._session.results.add_note(advice.VARYING_NUMBERS_NOTE)
 
-    async def _open_call(self) -> ProbedCall:
-        probe = self._probe
-        if not await probe.clean_up():
+    async def _reset_and_open_call(self) -> ProbedCall:
+        session = self._session
+        if not await session.clean_up():
             raise CannotRepeatError("the undo could not restore the backend")
-        await probe.begin_scenario()
-        call = await probe.open_call()
+        await session.start_scenario()
+        call = await session.open_call()
         if self._tool.key is None or self._tool.lookup is None:
             return call
-        await probe.wait_for_searches()
-        if await probe.look_up(call, "before its request is sent") is not None:
+        await session.wait_out_lag()
+        if await session.look_up(call, "before its request is sent") is not None:
             raise CannotRepeatError("lookup finds an earlier call with this key")
         return call
 
-    async def _play_healthy(self, *, ends_keep_alive: bool = False, observe_after_s: float = 0) -> Traffic:
-        probe = self._probe
-        call = await self._open_call()
-        traffic = Traffic(spared=self._spared, ends_keep_alive=ends_keep_alive)
-        began_s = time.monotonic()
-        await probe.send(call, traffic=traffic)
-        self._healthy_s.append(time.monotonic() - began_s)
+    async def _run_baseline(self, *, disable_keep_alive: bool = False, observe_after_s: float = 0) -> Traffic:
+        session = self._session
+        call = await self._reset_and_open_call()
+        traffic = Traffic(exempt=self._exempt, disable_keep_alive=disable_keep_alive)
+        started_s = time.monotonic()
+        await session.send(call, traffic=traffic)
+        self._baseline_durations_s.append(time.monotonic() - started_s)
         if not call.has_succeeded:
-            outcome = probe.outcome_of(call)
-            if self._last_fault and not any(exchange.is_answered for exchange in traffic.exchanges):
+            outcome = session.describe_outcome(call)
+            if self._last_fault and not any(exchange.has_response for exchange in traffic.exchanges):
                 problem = f"after {self._last_fault}, the next call does not reach the server: it {outcome}"
-                raise CheckFailedError(problem, fix=advice.NO_RECONNECT)
+                raise CheckFailedError(problem, fix=advice.NO_RECONNECT_FIX)
             raise CannotRepeatError(f"an equal call {outcome}")
         await asyncio.sleep(observe_after_s)
-        is_restored = probe.has_reset or self._tool.undo is not None
-        state = await self._wait_for_change() if is_restored else await probe.observe()
-        if state == probe.start:
+        can_restore = session.has_reset or self._tool.undo is not None
+        state = await self._wait_for_change() if can_restore else await session.observe()
+        if state == session.start_state:
             raise CannotRepeatError("an equal call changes nothing")
-        self._healthy.append(Change.between(probe.start, state))
-        self._example = (probe.start, state)
+        self._baselines.append(StateChange.between(session.start_state, state))
+        self._last_baseline_states = (session.start_state, state)
         return traffic
 
     async def _wait_for_change(self) -> Any:
         """Poll until the backend shows a change, and return its state. Return the start state on timeout."""
-        async for _ in self._probe.polls(self._probe.patience_s):
-            state = await self._probe.observe()
-            if state != self._probe.start:
+        async for _ in self._session.poll(self._session.wait_timeout_s):
+            state = await self._session.observe()
+            if state != self._session.start_state:
                 return state
-        return self._probe.start
+        return self._session.start_state
 
-    async def _play(self, traffic: Traffic) -> None:
-        call = await self._open_call()
-        self._began_s = time.monotonic()
-        await self._probe.send(call, traffic=traffic)
+    async def _run_with_fault(self, traffic: Traffic) -> None:
+        call = await self._reset_and_open_call()
+        self._call_started_s = time.monotonic()
+        await self._session.send(call, traffic=traffic)
         # The call ended before the targeted exchange. A baseline call verifies that the tool still works.
-        if not traffic.played:
-            await self._play_healthy()
+        if not traffic.injected_fault:
+            await self._run_baseline()
             return
-        self.played += 1
-        self._last_fault = traffic.played
+        self.injected_count += 1
+        self._last_fault = traffic.injected_fault
         # The backend may still be processing the interrupted request. Allow it 1.5 times a normal call's duration.
-        await asyncio.sleep(self._began_s + 1.5 * min(self._healthy_s) - time.monotonic())
+        await asyncio.sleep(self._call_started_s + 1.5 * min(self._baseline_durations_s) - time.monotonic())
         try:
-            await self._judge(call)
+            await self._verify_outcome(call)
         except CheckFailedError as failure:
             if isinstance(failure.__cause__, PersonNeeded):
                 return
-            failure.problem = f"{traffic.played}: {failure.problem}"
+            failure.problem = f"{traffic.injected_fault}: {failure.problem}"
             raise
 
-    async def _judge(self, call: ProbedCall) -> None:
+    async def _verify_outcome(self, call: ProbedCall) -> None:
         if call.has_succeeded:
-            await self._expect_one_effect("the tool succeeds", advice.OWN_RETRY)
+            await self._expect_one_effect("the tool succeeds", advice.SDK_RETRY_FIX)
         elif call.is_refused:
             problem = "the call is declared to have no effect, and it changed the state"
-            await self._probe.expect_restored(self._probe.start, problem, advice.NO_REFUSAL)
+            await self._session.expect_restored(self._session.start_state, problem, advice.FALSE_REFUSAL_FIX)
         else:
             await self._recover(call)
 
     async def _recover(self, call: ProbedCall) -> None:
         """Recover a call whose outcome is unknown, as the fence would: look it up, retry if safe, otherwise undo."""
         is_found = await self._look_up(call)
-        for _ in range(_RETRIES):
-            is_safe = self._tool.idempotent or is_found is False
-            if is_found or not is_safe or not call.may_be_retried:
+        for _ in range(_MAX_RETRIES):
+            is_retry_safe = self._tool.idempotent or is_found is False
+            if is_found or not is_retry_safe or not call.is_retryable:
                 break
-            await self._probe.send(call, "is retried by the fence")
+            await self._session.send(call, "is retried by the fence")
             if call.has_succeeded:
-                await self._expect_one_effect("the fence's retry succeeds", advice.FENCE_RETRY)
+                await self._expect_one_effect("the fence's retry succeeds", advice.FENCE_RETRY_FIX)
                 return
             is_found = await self._look_up(call)
 
         if is_found:
-            await self._expect_one_effect("lookup finishes the call", advice.HALF_DONE)
+            await self._expect_one_effect("lookup finishes the call", advice.PARTIAL_EFFECT_FIX)
         elif self._tool.undo is not None:
-            await undo_until_settled(self._probe, call)
-        elif is_found is False and not call.has_inner_calls:
+            await undo_until_settled(self._session, call)
+        elif is_found is False and not call.has_nested_calls:
             problem = "lookup finds nothing, so the call counts as absent, and it changed the state"
-            await self._probe.expect_restored(self._probe.start, problem, advice.HALF_DONE)
+            await self._session.expect_restored(self._session.start_state, problem, advice.PARTIAL_EFFECT_FIX)
 
     async def _look_up(self, call: ProbedCall) -> bool | None:
         """Return whether the tool's lookup finds the call, or None if there is no lookup or it raises."""
         if self._tool.lookup is None:
             return None
-        probe = self._probe
-        await probe.wait_for_searches()
-        async for _ in probe.polls(probe.patience_s):
+        session = self._session
+        await session.wait_out_lag()
+        async for _ in session.poll(session.wait_timeout_s):
             try:
-                if await probe.look_up(call, "when the network is back") is not None:
+                if await session.look_up(call, "when the network is back") is not None:
                     return True
             except CheckFailedError:
                 return None
-            state = await probe.observe()
-            if state == probe.start or not Change.between(probe.start, state).is_like(self._healthy):
+            state = await session.observe()
+            if state == session.start_state or not StateChange.between(session.start_state, state).matches(
+                self._baselines
+            ):
                 break  # only a complete effect is worth waiting for
         return False
 
-    async def _expect_one_effect(self, ending: str, fix: str) -> None:
-        probe = self._probe
-        before = probe.start
+    async def _expect_one_effect(self, outcome: str, fix: str) -> None:
+        session = self._session
+        before = session.start_state
         state = await self._wait_for_change()
-        change = Change.between(before, state)
-        steps = probe.steps
+        change = StateChange.between(before, state)
+        steps = session.steps
         # The last control call waits as long as the faulted call took, in case the state changes with time alone.
-        delays_s = [0.0] * (_CONTROL_CALLS - 1) + [time.monotonic() - self._began_s]
+        delays_s = [0.0] * (_CONTROL_CALLS - 1) + [time.monotonic() - self._call_started_s]
         # If the backend accepts no more calls, use the baselines collected so far.
         with suppress(CannotRepeatError):
-            while delays_s and not change.is_like(self._healthy):
-                await self._play_healthy(observe_after_s=delays_s.pop(0))
-        if change.is_like(self._healthy):
+            while delays_s and not change.matches(self._baselines):
+                await self._run_baseline(observe_after_s=delays_s.pop(0))
+        if change.matches(self._baselines):
             return
-        expected = "a change as from {} to {}".format(*contrasted(*self._example))
-        observed = "a change from {} to {}".format(*contrasted(before, state))
-        problem = f"{ending}, and the effect is not that of one call"
+        expected = "a change as from {} to {}".format(*format_difference(*self._last_baseline_states))
+        observed = "a change from {} to {}".format(*format_difference(before, state))
+        problem = f"{outcome}, and the effect is not that of one call"
         raise CheckFailedError(problem, expected, observed, fix, steps=steps)

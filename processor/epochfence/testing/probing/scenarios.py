@@ -18,7 +18,7 @@ from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
-from epochfence.testing.probing.states import shortened
+from epochfence.testing.probing.states import truncate
 
 _NOT_RESTORED = "the undo returned, and the state is not as before the call"
 
@@ -30,294 +30,310 @@ class CannotRepeatError(Exception):
 # ---- A successful call -----------------------------------------------------------------------------------------------
 
 
-async def _first_call(probe: ProbeSession) -> None:
+async def _check_first_call(session: ProbeSession) -> None:
     """Run as many checks as possible on a single call, because the backend may accept it only once."""
-    await probe.expect_still(probe.start, "two readings differ, with no write between them", advice.UNSTEADY)
-    call = await probe.open_call()
-    if probe.tool.lookup is not None:
-        with probe.checking(ProbeCheck.LOOKUP_BEFORE_CALL):
-            _expect_none(await probe.look_up(call, "before its request is sent"))
-    await probe.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in probe.results.skipped else Traffic())
+    await session.expect_unchanged(
+        session.start_state, "two readings differ, with no write between them", advice.UNSTABLE_STATE_FIX
+    )
+    call = await session.open_call()
+    if session.tool.lookup is not None:
+        with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
+            _expect_not_found(await session.look_up(call, "before its request is sent"))
+    await session.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic())
     if not call.has_succeeded:
-        raise CheckFailedError(f"the tool does not succeed with these arguments: it {probe.outcome_of(call)}")
+        raise CheckFailedError(f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}")
 
     # Poll `lookup` and `observe` concurrently: waiting for one first would hide the other's lag.
-    looking = asyncio.create_task(_look_up_after_call(probe, call))
+    lookup_task = asyncio.create_task(_check_lookup_after_call(session, call))
     try:
-        with_effect = await probe.wait_for_effect()
-        probe.results.add_pass(ProbeCheck.EFFECT)
-        if probe.tool.idempotent:
-            with probe.checking(ProbeCheck.ONE_EFFECT_PER_KEY):
-                await _retry(probe, call, with_effect)
-        await looking
+        state_after_call = await session.wait_for_effect()
+        session.results.add_pass(ProbeCheck.EFFECT)
+        if session.tool.idempotent:
+            with session.run_check(ProbeCheck.ONE_EFFECT_PER_KEY):
+                await _check_idempotent_retry(session, call, state_after_call)
+        await lookup_task
     finally:
-        looking.cancel()
-        await asyncio.gather(looking, return_exceptions=True)
+        lookup_task.cancel()
+        await asyncio.gather(lookup_task, return_exceptions=True)
 
-    is_lookup_sound = {ProbeCheck.LOOKUP_BEFORE_CALL, ProbeCheck.LOOKUP_AFTER_CALL} <= set(probe.results.passed)
-    if is_lookup_sound and probe.has_neighbour:
-        with probe.checking(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
-            await _look_up_equal_call(probe, with_effect)
-    if probe.tool.undo is None or (probe.results.findings and await probe.observe() != with_effect):
+    lookup_works = {ProbeCheck.LOOKUP_BEFORE_CALL, ProbeCheck.LOOKUP_AFTER_CALL} <= set(session.results.passed)
+    if lookup_works and session.can_make_sibling:
+        with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
+            await _check_lookup_ignores_sibling(session, state_after_call)
+    if session.tool.undo is None or (session.results.findings and await session.observe() != state_after_call):
         return
-    if await _roll_back(probe, call) and is_lookup_sound and probe.tool.key is not None:
-        with probe.checking(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
-            await _look_up_next_run(probe)
+    if await _check_rollback(session, call) and lookup_works and session.tool.key is not None:
+        with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
+            await _check_lookup_after_undo(session)
 
 
-async def _retry(probe: ProbeSession, call: ProbedCall, with_effect: Any) -> None:
-    first_answer = call.answer
-    await probe.send(call, "is sent again with the same key")
-    await probe.expect_still(with_effect, "the tool says idempotent=True, and its second request changed the state")
-    if not call.has_succeeded and probe.tool.lookup is None:
-        raise CheckFailedError(f"a retry cannot recover a lost answer: it {probe.outcome_of(call)}")
-    if call.answer != first_answer:
-        probe.results.add_note(
+async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
+    first_result = call.stored_result
+    await session.send(call, "is sent again with the same key")
+    await session.expect_unchanged(
+        state_after_call, "the tool says idempotent=True, and its second request changed the state"
+    )
+    if not call.has_succeeded and session.tool.lookup is None:
+        raise CheckFailedError(f"a retry cannot recover a lost answer: it {session.describe_outcome(call)}")
+    if call.stored_result != first_result:
+        session.results.add_note(
             "a retry returns another answer than the first try. The caller and the undo may get either"
         )
 
 
-async def _roll_back(probe: ProbeSession, call: ProbedCall) -> bool:
+async def _check_rollback(session: ProbeSession, call: ProbedCall) -> bool:
     """Undo the call twice, passing its result. Return whether the state was restored and stayed that way."""
-    with probe.checking(ProbeCheck.UNDO_WITH_ANSWER, is_complete=False):
-        await probe.undo(call, with_answer=True)
-        await probe.expect_restored(probe.start, _NOT_RESTORED)
-    if probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    with session.run_check(ProbeCheck.UNDO_WITH_ANSWER, record_pass=False):
+        await session.undo(call, with_result=True)
+        await session.expect_restored(session.start_state, _NOT_RESTORED)
+    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return False
-    await _undo_again(probe, call, with_answer=True)
-    return not probe.has_failed(ProbeCheck.UNDO_TWICE)
+    await _check_repeated_undo(session, call, with_result=True)
+    return not session.has_failed(ProbeCheck.UNDO_TWICE)
 
 
-async def _undo_again(probe: ProbeSession, call: ProbedCall, *, with_answer: bool) -> None:
-    if probe.has_failed(ProbeCheck.UNDO_TWICE):
+async def _check_repeated_undo(session: ProbeSession, call: ProbedCall, *, with_result: bool) -> None:
+    if session.has_failed(ProbeCheck.UNDO_TWICE):
         return
-    with probe.checking(ProbeCheck.UNDO_TWICE):
-        await probe.undo(call, with_answer=with_answer, when="once more")
-        await probe.expect_still(probe.start, "a repeated undo changed the state again")
+    with session.run_check(ProbeCheck.UNDO_TWICE):
+        await session.undo(call, with_result=with_result, when="once more")
+        await session.expect_unchanged(session.start_state, "a repeated undo changed the state again")
 
 
 # ---- Lookups ---------------------------------------------------------------------------------------------------------
 
 
-def _expect_none(found: bytes | None) -> None:
-    if found is not None:
-        answer = shortened(repr(parse_json_object(found).get("returned")))
-        raise CheckFailedError("lookup found a call that never reached the backend", "None", answer)
+def _expect_not_found(lookup_result: bytes | None) -> None:
+    if lookup_result is not None:
+        result_text = truncate(repr(parse_json_object(lookup_result).get("returned")))
+        raise CheckFailedError("lookup found a call that never reached the backend", "None", result_text)
 
 
-async def _look_up_after_call(probe: ProbeSession, call: ProbedCall) -> None:
-    if probe.tool.lookup is None:
+async def _check_lookup_after_call(session: ProbeSession, call: ProbedCall) -> None:
+    if session.tool.lookup is None:
         return
 
     async def is_found() -> bool:
         try:
-            found = await probe.look_up(call, "repeatedly from now on")
+            lookup_result = await session.look_up(call, "repeatedly from now on")
         except CheckFailedError:
-            if probe.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
+            if session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
                 # This lookup raises to signal "not found", which has already been reported.
                 return False
             raise
-        if found is not None and parse_json_object(found).get("returned") != parse_json_object(call.answer).get(
-            "returned"
-        ):
-            probe.results.add_note(
+        if lookup_result is not None and parse_json_object(lookup_result).get("returned") != parse_json_object(
+            call.stored_result
+        ).get("returned"):
+            session.results.add_note(
                 "lookup returns another answer than the tool. The caller and the undo may get either"
             )
-        return found is not None
+        return lookup_result is not None
 
-    with probe.checking(ProbeCheck.LOOKUP_AFTER_CALL):
-        if not await _measure_lag(probe, "lookup", is_found):
-            problem = f"lookup did not find the call within {probe.longest_lag_s:g} s"
+    with session.run_check(ProbeCheck.LOOKUP_AFTER_CALL):
+        if not await _measure_lag(session, "lookup", is_found):
+            problem = f"lookup did not find the call within {session.max_lag_s:g} s"
             raise CheckFailedError(problem, "the tool's answer", "None")
 
 
-async def _measure_lag(probe: ProbeSession, reader: str, finds_effect: Callable[[], Awaitable[bool]]) -> bool:
+async def _measure_lag(session: ProbeSession, reader: str, finds_effect: Callable[[], Awaitable[bool]]) -> bool:
     """Poll until `finds_effect` returns True, and record the lag under the name `reader`.
 
     Return False on timeout. Fail the check if a poll still missed the effect after the settle time.
     """
     is_too_late = False
-    async for elapsed_s in probe.polls(probe.longest_lag_s):
+    async for elapsed_s in session.poll(session.max_lag_s):
         if not await finds_effect():
-            is_too_late = elapsed_s >= probe.settle_s
+            is_too_late = elapsed_s >= session.settle_s
             continue
-        probe.record_lag(reader, elapsed_s)
+        session.record_lag(reader, elapsed_s)
         if is_too_late:
             problem = f"{reader} finds the effect only after settle has passed"
-            raise CheckFailedError(problem, f"a lag below settle={probe.settle_s:g}", f"a lag of {elapsed_s:.2f} s")
+            raise CheckFailedError(problem, f"a lag below settle={session.settle_s:g}", f"a lag of {elapsed_s:.2f} s")
         return True
     return False
 
 
-async def _look_up_equal_call(probe: ProbeSession, with_effect: Any) -> None:
-    equal = await probe.open_call(probe.other)
-    found = await probe.look_up(equal, f"which has {probe.neighbour_has}, and whose request is lost")
-    if found is not None and probe.tool.before is not None:
+async def _check_lookup_ignores_sibling(session: ProbeSession, state_after_call: Any) -> None:
+    sibling = await session.open_call(session.sibling_overrides)
+    lookup_result = await session.look_up(
+        sibling, f"which has {session.sibling_description}, and whose request is lost"
+    )
+    if lookup_result is not None and session.tool.before is not None:
         # For a tool that sets a value, lookup may report success whoever set it. Accept that if sending the sibling
         # changes nothing.
-        await probe.send(equal, "is sent, to see whether it had anything left to do")
-        if equal.has_succeeded and await probe.observe() == with_effect:
+        await session.send(sibling, "is sent, to see whether it had anything left to do")
+        if sibling.has_succeeded and await session.observe() == state_after_call:
             return
-    _expect_none(found)
+    _expect_not_found(lookup_result)
 
 
-async def _look_up_next_run(probe: ProbeSession) -> None:
+async def _check_lookup_after_undo(session: ProbeSession) -> None:
     """Check that a new call that reuses an undone call's key does not find the undone effect."""
-    next_run = await probe.open_call()
-    found = None
-    async for _ in probe.polls(probe.settle_s):
-        found = await probe.look_up(next_run, "which has the freed key, and whose request is lost")
-        if found is None:
+    next_call = await session.open_call()
+    lookup_result = None
+    async for _ in session.poll(session.settle_s):
+        lookup_result = await session.look_up(next_call, "which has the freed key, and whose request is lost")
+        if lookup_result is None:
             break
-    _expect_none(found)
+    _expect_not_found(lookup_result)
 
 
 # ---- Undos -----------------------------------------------------------------------------------------------------------
 
 
-async def _successful_call(probe: ProbeSession) -> ProbedCall:
-    call = await probe.open_call()
-    await probe.send(call)
+async def _send_successful_call(session: ProbeSession) -> ProbedCall:
+    call = await session.open_call()
+    await session.send(call)
     if not call.has_succeeded:
-        raise CannotRepeatError(f"after the first call was undone, an equal one {probe.outcome_of(call)}")
+        raise CannotRepeatError(f"after the first call was undone, an equal one {session.describe_outcome(call)}")
     return call
 
 
-async def undo_until_settled(probe: ProbeSession, call: ProbedCall) -> None:
+async def undo_until_settled(session: ProbeSession, call: ProbedCall) -> None:
     """Repeat the undo without a result until the state is restored, or fail the check.
 
     The fence runs its last undo after the settle time. Polling gives the same verdict, but can finish sooner.
     """
 
     async def is_removed() -> bool:
-        await probe.undo(call, with_answer=False, when="repeatedly until settle has passed")
-        return bool(await probe.observe() == probe.start)
+        await session.undo(call, with_result=False, when="repeatedly until settle has passed")
+        return bool(await session.observe() == session.start_state)
 
-    if not await _measure_lag(probe, "undo", is_removed):
-        await probe.expect_restored(probe.start, _NOT_RESTORED)
+    if not await _measure_lag(session, "undo", is_removed):
+        await session.expect_restored(session.start_state, _NOT_RESTORED)
 
 
-async def _lost_request(probe: ProbeSession) -> None:
-    call = await probe.open_call()
-    probe.record("the request of call A is lost")
+async def _check_lost_request(session: ProbeSession) -> None:
+    call = await session.open_call()
+    session.record_step("the request of call A is lost")
     for when in ("", "once more"):
-        await probe.undo(call, with_answer=False, when=when)
-        await probe.expect_restored(probe.start, "the undo changed the state, although its call had done nothing")
+        await session.undo(call, with_result=False, when=when)
+        await session.expect_restored(
+            session.start_state, "the undo changed the state, although its call had done nothing"
+        )
 
 
-async def _lost_answer(probe: ProbeSession) -> None:
-    call = await _successful_call(probe)
-    await probe.wait_for_effect(advice.REUSED_KEY)
-    probe.record("that answer is lost")
-    await undo_until_settled(probe, call)
-    if not probe.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
-        await _undo_again(probe, call, with_answer=False)
-    if not probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+async def _check_lost_result(session: ProbeSession) -> None:
+    call = await _send_successful_call(session)
+    await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    session.record_step("that answer is lost")
+    await undo_until_settled(session, call)
+    if not session.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
+        await _check_repeated_undo(session, call, with_result=False)
+    if not session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         # Simulate the result arriving after all.
-        await _undo_again(probe, call, with_answer=True)
+        await _check_repeated_undo(session, call, with_result=True)
 
 
-async def _late_answer(probe: ProbeSession) -> None:
-    call = await _successful_call(probe)
-    await probe.undo(call, with_answer=True, when="at once")
-    may_follow_answer = probe.tool.has_settle and 0 < probe.results.lags_s.get("observe", 0) <= probe.settle_s
-    if may_follow_answer and await probe.observe() != probe.start:
-        await probe.undo(call, with_answer=True, when="after settle")
-        probe.results.add_note(advice.EFFECT_AFTER_ANSWER)
-    await probe.expect_restored(probe.start, _NOT_RESTORED)
+async def _check_late_result(session: ProbeSession) -> None:
+    call = await _send_successful_call(session)
+    await session.undo(call, with_result=True, when="at once")
+    effect_may_lag = session.tool.has_settle and 0 < session.results.lags_s.get("observe", 0) <= session.settle_s
+    if effect_may_lag and await session.observe() != session.start_state:
+        await session.undo(call, with_result=True, when="after settle")
+        session.results.add_note(advice.DELAYED_EFFECT_NOTE)
+    await session.expect_restored(session.start_state, _NOT_RESTORED)
 
 
-async def _late_request(probe: ProbeSession) -> None:
-    call = await probe.open_call()
-    probe.record("the request of call A is delayed beyond its deadline")
-    await probe.undo(call, with_answer=False)
+async def _check_late_request(session: ProbeSession) -> None:
+    call = await session.open_call()
+    session.record_step("the request of call A is delayed beyond its deadline")
+    await session.undo(call, with_result=False)
     # Success is not required: a backend that checks fencing tokens rejects the late request.
-    await probe.send(call, "reaches the backend")
-    probe.record("that answer is lost")
-    await undo_until_settled(probe, call)
+    await session.send(call, "reaches the backend")
+    session.record_step("that answer is lost")
+    await undo_until_settled(session, call)
 
 
-async def _equal_calls(probe: ProbeSession) -> None:
-    first = await _successful_call(probe)
-    await probe.wait_for_effect(advice.REUSED_KEY)
-    await probe.wait_for_searches()
-    with_first = await probe.observe()
+async def _check_undo_spares_sibling(session: ProbeSession) -> None:
+    call_a = await _send_successful_call(session)
+    await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    await session.wait_out_lag()
+    state_after_a = await session.observe()
 
-    lost = await probe.open_call(probe.other)
-    probe.record(f"call B has {probe.neighbour_has}, and its request is lost")
-    await probe.undo(lost, with_answer=False)
-    await probe.expect_still(with_first, "the undo of call B changed the effect of call A")
-    if probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    call_b = await session.open_call(session.sibling_overrides)
+    session.record_step(f"call B has {session.sibling_description}, and its request is lost")
+    await session.undo(call_b, with_result=False)
+    await session.expect_unchanged(state_after_a, "the undo of call B changed the effect of call A")
+    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return
 
-    second = await probe.open_call(probe.other)
-    await probe.send(second, f"is sent with {probe.neighbour_has}")
-    if second.is_refused:
-        await probe.expect_restored(with_first, "call C is declared to have no effect, and it changed the state")
+    call_c = await session.open_call(session.sibling_overrides)
+    await session.send(call_c, f"is sent with {session.sibling_description}")
+    if call_c.is_refused:
+        await session.expect_restored(state_after_a, "call C is declared to have no effect, and it changed the state")
     else:
-        await probe.wait_for_searches()
-        await probe.undo(second, with_answer=second.has_succeeded)
-        await probe.expect_restored(with_first, "the undo of call C did not leave exactly the effect of call A")
-    await probe.undo(first, with_answer=True)
-    await probe.expect_restored(probe.start, "call A cannot be undone after the undo of an equal call")
+        await session.wait_out_lag()
+        await session.undo(call_c, with_result=call_c.has_succeeded)
+        await session.expect_restored(state_after_a, "the undo of call C did not leave exactly the effect of call A")
+    await session.undo(call_a, with_result=True)
+    await session.expect_restored(session.start_state, "call A cannot be undone after the undo of an equal call")
 
 
 # ---- A refused call --------------------------------------------------------------------------------------------------
 
 
-async def _refused_call(probe: ProbeSession) -> None:
-    tool = probe.tool
-    call = await probe.open_call(probe.refused)
-    await probe.send(call, "is sent with the arguments that the backend refuses")
+async def _check_refused_call(session: ProbeSession) -> None:
+    tool = session.tool
+    call = await session.open_call(session.refused_overrides)
+    await session.send(call, "is sent with the arguments that the backend refuses")
     if call.has_succeeded:
-        await probe.expect_still(
-            probe.start, "the backend accepted the call", "Give refused= arguments that it refuses."
+        await session.expect_unchanged(
+            session.start_state, "the backend accepted the call", "Give refused= arguments that it refuses."
         )
         raise CheckFailedError("the tool returned normally, so the fence would commit the refused call as a success")
     if call.is_refused:
-        await probe.expect_restored(probe.start, "the call is declared to have no effect, and it changed the state")
+        await session.expect_restored(
+            session.start_state, "the call is declared to have no effect, and it changed the state"
+        )
         return
     if tool.undo is None and tool.lookup is None:
         raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
     if tool.undo is not None:
-        if tool.lookup is not None and not probe.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
-            await _look_up_refused_call(probe, call)
-        await undo_until_settled(probe, call)
+        if tool.lookup is not None and not session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
+            await _check_lookup_after_refusal(session, call)
+        await undo_until_settled(session, call)
     else:
-        await probe.wait_for_searches()
-        _expect_none(await probe.look_up(call, "after the refusal"))
-        await probe.expect_still(probe.start, "the refused call changed the state, and lookup does not show that")
-    probe.results.add_note(
+        await session.wait_out_lag()
+        _expect_not_found(await session.look_up(call, "after the refusal"))
+        await session.expect_unchanged(
+            session.start_state, "the refused call changed the state, and lookup does not show that"
+        )
+    session.results.add_note(
         "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
     )
 
 
-async def _look_up_refused_call(probe: ProbeSession, call: ProbedCall) -> None:
-    await probe.wait_for_searches()
+async def _check_lookup_after_refusal(session: ProbeSession, call: ProbedCall) -> None:
+    await session.wait_out_lag()
     try:
-        found = await probe.look_up(call, "after the refusal")
+        lookup_result = await session.look_up(call, "after the refusal")
     except CheckFailedError:
         return  # it cannot tell, so the undo runs
-    if found is not None:
-        raise CheckFailedError("lookup finds the refused call, which would count as a success", fix=advice.DECLINED)
+    if lookup_result is not None:
+        raise CheckFailedError(
+            "lookup finds the refused call, which would count as a success", fix=advice.DECLINED_REQUEST_FIX
+        )
 
 
-class Scenario(NamedTuple):
+class ProbeScenario(NamedTuple):
     """A scenario and its main check. It is skipped if any of its `prerequisites` has failed."""
 
     check: ProbeCheck
-    play: Callable[[ProbeSession], Awaitable[None]]
-    needs: tuple[ProbeCheck, ...] = ()
+    run: Callable[[ProbeSession], Awaitable[None]]
+    prerequisites: tuple[ProbeCheck, ...] = ()
 
 
 SCENARIOS = (
-    Scenario(ProbeCheck.EFFECT, _first_call),
-    Scenario(ProbeCheck.UNDO_WITHOUT_EFFECT, _lost_request),
-    Scenario(ProbeCheck.REFUSAL, _refused_call),
-    Scenario(ProbeCheck.UNDO_WITHOUT_ANSWER, _lost_answer),
-    Scenario(ProbeCheck.UNDO_WITH_ANSWER, _late_answer),
-    Scenario(
-        ProbeCheck.UNDO_LATE_EFFECT, _late_request, (ProbeCheck.UNDO_WITHOUT_EFFECT, ProbeCheck.UNDO_WITHOUT_ANSWER)
+    ProbeScenario(ProbeCheck.EFFECT, _check_first_call),
+    ProbeScenario(ProbeCheck.UNDO_WITHOUT_EFFECT, _check_lost_request),
+    ProbeScenario(ProbeCheck.REFUSAL, _check_refused_call),
+    ProbeScenario(ProbeCheck.UNDO_WITHOUT_ANSWER, _check_lost_result),
+    ProbeScenario(ProbeCheck.UNDO_WITH_ANSWER, _check_late_result),
+    ProbeScenario(
+        ProbeCheck.UNDO_LATE_EFFECT,
+        _check_late_request,
+        (ProbeCheck.UNDO_WITHOUT_EFFECT, ProbeCheck.UNDO_WITHOUT_ANSWER),
     ),
-    Scenario(ProbeCheck.UNDO_SPARES_EQUAL_CALL, _equal_calls, (ProbeCheck.UNDO_WITHOUT_EFFECT,)),
+    ProbeScenario(ProbeCheck.UNDO_SPARES_EQUAL_CALL, _check_undo_spares_sibling, (ProbeCheck.UNDO_WITHOUT_EFFECT,)),
 )

@@ -22,23 +22,23 @@ from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays
 from epochfence.testing.probing import advice
-from epochfence.testing.probing.calls import ProbedCall, reach_function
+from epochfence.testing.probing.calls import ProbedCall, invoke_and_intercept
 from epochfence.testing.probing.exchanges import Traffic
-from epochfence.testing.probing.invoking import Arguments, Invoker
-from epochfence.testing.probing.sockets import watching
-from epochfence.testing.probing.states import contrasted, shortened, snapshot
+from epochfence.testing.probing.invoking import Arguments, ToolInvoker
+from epochfence.testing.probing.sockets import patch_sockets
+from epochfence.testing.probing.states import format_difference, snapshot, truncate
 from epochfence.testing.probing.workers import call_detached
 from epochfence.text.secret_masking import without_credentials
 
 Value = TypeVar("Value")
 
-_PATIENCE_S = 2.0
+_BASE_WAIT_S = 2.0
 """How long an undo gets to become visible or to stop raising, if no lag has been measured."""
-_OVERTIME_S = 3.0
-_RECONNECTING_S = 20.0
+_MAX_LAG_PAST_SETTLE_S = 3.0
+_RECONNECT_ALLOWANCE_S = 20.0
 """Extra time for an attempt with a network fault, to allow for its client's backoff."""
 _FIRST_POLL_S = 0.02
-_POLLS_IN_A_WAIT = 20
+_POLLS_PER_WAIT = 20
 
 
 @dataclass(eq=False)
@@ -67,47 +67,47 @@ class ProbeSession:
 
     def __init__(
         self,
-        invoker: Invoker,
+        invoker: ToolInvoker,
         arguments: Arguments,
         *,
         observe: Callable[[], Any],
         reset: Callable[[], Any] | None,
-        refused: Arguments | None,
-        other: Arguments | None,
-        limit_s: float,
+        refused_overrides: Arguments | None,
+        sibling_overrides: Arguments | None,
+        hang_timeout_s: float,
     ) -> None:
         self.tool = invoker.tool
         self.settle_s = self.tool.settle_ms / 1000
-        self.longest_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _OVERTIME_S)
+        self.max_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _MAX_LAG_PAST_SETTLE_S)
         self.results = ProbeResults(self.tool.name, self.settle_s)
-        self.refused = refused
-        self.other = None if self.tool.key is None else other
-        self.has_neighbour = self.tool.key is None or other is not None
+        self.refused_overrides = refused_overrides
+        self.sibling_overrides = None if self.tool.key is None else sibling_overrides
+        self.can_make_sibling = self.tool.key is None or sibling_overrides is not None
         """Whether an independent second call is possible. With `key=`, equal calls would be deduplicated."""
-        self.neighbour_has = "equal arguments" if self.other is None else "another key"
+        self.sibling_description = "equal arguments" if self.sibling_overrides is None else "another key"
         self.has_reset = reset is not None
         self.has_seen_exchange = False
-        self.start: Any = None
+        self.start_state: Any = None
         """The backend state at the start of the current scenario."""
-        self.sent: list[ProbedCall] = []
+        self.sent_calls: list[ProbedCall] = []
         """The calls of the current scenario whose tool has run."""
         self._invoker = invoker
         self._arguments = arguments
         self._observe = observe
         self._reset = reset
-        self._limit_s = limit_s
+        self._hang_timeout_s = hang_timeout_s
         self._steps: list[str] = []
-        self._calls: dict[ProbedCall, Arguments] = {}
-        self._keyed: dict[str, ProbedCall] = {}
-        self._seen: list[Any] = []
+        self._arguments_by_call: dict[ProbedCall, Arguments] = {}
+        self._keyed_calls: dict[str, ProbedCall] = {}
+        self._seen_states: list[Any] = []
         self._masks: list[Callable[[str], str]] = [without_credentials]
-        self._one_at_a_time = asyncio.Lock()
-        self._hang: ProbeStoppedError | None = None
+        self._user_code_lock = asyncio.Lock()
+        self._hang_error: ProbeStoppedError | None = None
 
     # ---- Reporting ---------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def checking(self, check: ProbeCheck, *, is_complete: bool = True) -> Iterator[None]:
+    def run_check(self, check: ProbeCheck, *, record_pass: bool = True) -> Iterator[None]:
         """Record the block's outcome under `check`. CheckFailedError becomes a finding and is suppressed.
 
         Use `record_pass=False` if the block covers only part of the check.
@@ -115,7 +115,7 @@ class ProbeSession:
         try:
             yield
         except CheckFailedError as failure:
-            fix = failure.fix or f"{advice.FIXES[check]} {failure.hint}".strip()
+            fix = failure.fix or f"{advice.FIX_BY_CHECK[check]} {failure.hint}".strip()
             steps = failure.steps or self.steps
             self.results.add_finding(
                 ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
@@ -125,7 +125,7 @@ class ProbeSession:
                 self.results.add_finding(ProbeFinding(check, str(stop), self.steps, fix=stop.fix))
             raise
         else:
-            if is_complete:
+            if record_pass:
                 self.results.add_pass(check)
 
     @property
@@ -136,226 +136,228 @@ class ProbeSession:
         """Return whether any of the checks has failed."""
         return any(check in self.results.failed for check in checks)
 
-    def record(self, step: str) -> None:
+    def record_step(self, step: str) -> None:
         """Add a step to the scenario's trace, collapsing consecutive duplicates from polling."""
         if step not in self._steps[-1:]:
             self._steps.append(step)
 
-    def name_of(self, call: ProbedCall) -> str:
+    def get_call_label(self, call: ProbedCall) -> str:
         """Return `call A`, `call B` and so on, in order of creation."""
-        return f"call {chr(ord('A') + list(self._calls).index(call))}"
+        return f"call {chr(ord('A') + list(self._arguments_by_call).index(call))}"
 
-    def outcome_of(self, call: ProbedCall) -> str:
+    def describe_outcome(self, call: ProbedCall) -> str:
         if call.error is not None:
-            return f"raises {self._described(call.error)}"
-        return f"returns {self._masked(repr(call.returned))}"
+            return f"raises {self._describe_error(call.error)}"
+        return f"returns {self._redact(repr(call.return_value))}"
 
-    def _described(self, error: BaseException) -> str:
+    def _describe_error(self, error: BaseException) -> str:
         """Format an error with the file and line of its outermost frame in user code."""
-        text = self._masked(f"{type(error).__name__}: {error}")
+        text = self._redact(f"{type(error).__name__}: {error}")
         for frame, line in traceback.walk_tb(error.__traceback__):
             if not frame.f_globals.get("__name__", "").startswith(("epochfence.", "asyncio.", "contextlib")):
                 return f"{text} ({Path(frame.f_code.co_filename).name}:{line})"
         return text
 
-    def _masked(self, text: str) -> str:
+    def _redact(self, text: str) -> str:
         for mask in reversed(self._masks):
             text = mask(text)
-        return shortened(text)
+        return truncate(text)
 
     # ---- Timeouts and polling ----------------------------------------------------------------------------------------
 
-    async def _limited(self, who: str, work: Callable[[], Awaitable[Value]], extra_s: float = 0) -> Value:
+    async def _run_user_code(self, label: str, function: Callable[[], Awaitable[Value]], extra_s: float = 0) -> Value:
         """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
 
-        async def outside() -> Value:
+        async def run_isolated() -> Value:
             call_sites.CURRENT_SITE.set(None)
             try:
-                return await work()
+                return await function()
             except (Exception, SystemExit, asyncio.CancelledError) as error:
                 if task.cancelling():
                     raise asyncio.CancelledError from None
-                raise CheckFailedError(f"{who} raised {self._described(error)}") from error
+                raise CheckFailedError(f"{label} raised {self._describe_error(error)}") from error
 
-        async with self._one_at_a_time:
-            if self._hang is None:
-                task = asyncio.create_task(outside())
+        async with self._user_code_lock:
+            if self._hang_error is None:
+                task = asyncio.create_task(run_isolated())
                 try:
-                    await asyncio.wait([task], timeout=self._limit_s + extra_s)
+                    await asyncio.wait([task], timeout=self._hang_timeout_s + extra_s)
                 finally:
                     task.cancel()
                 if task.done():
                     return task.result()
-                problem = f"{who} hangs: it has not returned within {self._limit_s:g} s"
-                self._hang = ProbeStoppedError(problem, advice.HANG)
-            raise self._hang
+                problem = f"{label} hangs: it has not returned within {self._hang_timeout_s:g} s"
+                self._hang_error = ProbeStoppedError(problem, advice.HANG_FIX)
+            raise self._hang_error
 
-    async def polls(self, longest_s: float) -> AsyncIterator[float]:
+    async def poll(self, timeout_s: float) -> AsyncIterator[float]:
         """Yield the elapsed seconds at each poll: at 0, then with backoff, and finally at `timeout_s`.
 
         One poll falls on the settle time, so that callers can tell whether a lag exceeds it.
         """
-        began_s = time.monotonic()
-        delays_s = backoff_delays(_FIRST_POLL_S, max(longest_s / _POLLS_IN_A_WAIT, _FIRST_POLL_S))
+        started_s = time.monotonic()
+        delays_s = backoff_delays(_FIRST_POLL_S, max(timeout_s / _POLLS_PER_WAIT, _FIRST_POLL_S))
         elapsed_s = 0.0
         yield elapsed_s
-        while elapsed_s < longest_s:
-            mark_s = self.settle_s if elapsed_s < self.settle_s < longest_s else longest_s
-            await asyncio.sleep(min(next(delays_s), began_s + mark_s - time.monotonic()))
-            elapsed_s = time.monotonic() - began_s
+        while elapsed_s < timeout_s:
+            boundary_s = self.settle_s if elapsed_s < self.settle_s < timeout_s else timeout_s
+            await asyncio.sleep(min(next(delays_s), started_s + boundary_s - time.monotonic()))
+            elapsed_s = time.monotonic() - started_s
             yield elapsed_s
 
     def record_lag(self, reader: str, lag_s: float) -> None:
         """Track the maximum lag per reader: "observe", "lookup" or "undo"."""
         self.results.lags_s[reader] = max(lag_s, self.results.lags_s.get(reader, 0))
 
-    async def wait_for_searches(self) -> None:
+    async def wait_out_lag(self) -> None:
         """Sleep long enough for all writes so far to become visible to the lookup and the undo."""
         await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
 
     @property
-    def patience_s(self) -> float:
+    def wait_timeout_s(self) -> float:
         """How long to wait for an expected change, given the lag measured so far."""
-        return max(min(self.settle_s, _PATIENCE_S), 2 * max(self.results.lags_s.values(), default=0))
+        return max(min(self.settle_s, _BASE_WAIT_S), 2 * max(self.results.lags_s.values(), default=0))
 
     # ---- Backend state -----------------------------------------------------------------------------------------------
 
-    async def _run_helper(self, who: str, work: Callable[[], Awaitable[Value]]) -> Value:
+    async def _run_test_callback(self, label: str, function: Callable[[], Awaitable[Value]]) -> Value:
         """Run `observe` or `reset`. An exception stops the whole probe."""
         try:
-            return await self._limited(who, work)
+            return await self._run_user_code(label, function)
         except CheckFailedError as failure:
-            raise ProbeStoppedError(failure.problem, advice.HELPER) from failure
+            raise ProbeStoppedError(failure.problem, advice.BROKEN_CALLBACK_FIX) from failure
 
-    async def _read(self) -> Any:
-        def copy_in_its_thread() -> Any:
+    async def _read_state(self) -> Any:
+        def observe_and_copy() -> Any:
             state = self._observe()
             return state if inspect.isawaitable(state) else snapshot(state)
 
         async def read() -> Any:
-            state = await call_detached(copy_in_its_thread)
-            copied = snapshot(state)
-            bool(copied == state)  # raises for an array or a data frame, which cannot be compared
-            return copied
+            state = await call_detached(observe_and_copy)
+            state_copy = snapshot(state)
+            bool(state_copy == state)  # raises for an array or a data frame, which cannot be compared
+            return state_copy
 
-        return await self._run_helper("observe", read)
+        return await self._run_test_callback("observe", read)
 
     async def observe(self) -> Any:
         """Wait for earlier writes to become visible, and return a copy of the state."""
         await asyncio.sleep(2 * self.results.lags_s.get("observe", 0))
-        return await self._read()
+        return await self._read_state()
 
-    async def begin_scenario(self) -> None:
+    async def start_scenario(self) -> None:
         """Clear the previous scenario, call `reset` if there is one, and record the start state."""
-        for of_last_scenario in (self._steps, self._calls, self._keyed, self.sent):
-            of_last_scenario.clear()
+        for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self.sent_calls):
+            collection.clear()
         if self._reset is not None:
-            await self._run_helper("reset", partial(call_detached, self._reset))
-        self.start = await self.observe()
-        self._seen = [self.start]
+            await self._run_test_callback("reset", partial(call_detached, self._reset))
+        self.start_state = await self.observe()
+        self._seen_states = [self.start_state]
 
     async def clean_up(self) -> bool:
         """Undo the scenario's remaining effects, unless `reset` will. Return False if the undos fail to do so."""
         if self.tool.undo is None or self.has_reset:
             return True
-        for call in reversed(dict.fromkeys(self.sent)):
-            if await self.observe() != self.start:
-                await self.wait_for_searches()
+        for call in reversed(dict.fromkeys(self.sent_calls)):
+            if await self.observe() != self.start_state:
+                await self.wait_out_lag()
                 with suppress(CheckFailedError):
-                    await self.undo(call, with_answer=call.has_succeeded, when="to clean up")
-        return bool(await self.observe() == self.start)
+                    await self.undo(call, with_result=call.has_succeeded, when="to clean up")
+        return bool(await self.observe() == self.start_state)
 
     async def wait_for_effect(self, fix: str = "") -> Any:
         """Poll until the state differs from the start state, and return it. Fail the check on timeout."""
-        async for elapsed_s in self.polls(self.longest_lag_s):
-            if await self._read() != self.start:
+        async for elapsed_s in self.poll(self.max_lag_s):
+            if await self._read_state() != self.start_state:
                 self.record_lag("observe", elapsed_s)
-                self._seen.append(await self.observe())
-                return self._seen[-1]
-        problem = f"the call succeeded, and observe showed no change within {self.longest_lag_s:g} s"
-        raise CheckFailedError(problem, "any other state", shortened(repr(self.start)), fix)
+                self._seen_states.append(await self.observe())
+                return self._seen_states[-1]
+        problem = f"the call succeeded, and observe showed no change within {self.max_lag_s:g} s"
+        raise CheckFailedError(problem, "any other state", truncate(repr(self.start_state)), fix)
 
-    async def expect_still(self, expected: Any, problem: str, fix: str = "") -> None:
+    async def expect_unchanged(self, expected: Any, problem: str, fix: str = "") -> None:
         observed = await self.observe()
         if observed != expected:
-            raise CheckFailedError(problem, *contrasted(expected, observed), fix)
+            raise CheckFailedError(problem, *format_difference(expected, observed), fix)
 
     async def expect_restored(self, expected: Any, problem: str, fix: str = "") -> None:
         """Poll until the state equals `expected`. Fail the check on timeout."""
         observed = None
-        async for elapsed_s in self.polls(self.patience_s):
+        async for elapsed_s in self.poll(self.wait_timeout_s):
             observed = await self.observe()
             if observed != expected:
                 continue
             if elapsed_s:
-                self.results.add_note(advice.EARLY_RETURN)
+                self.results.add_note(advice.EARLY_RETURN_NOTE)
             return
         # A state seen neither before nor after the call suggests that the undo left a record, such as a refund.
-        is_new_state = len(self._seen) > 1 and observed not in self._seen
+        is_new_state = len(self._seen_states) > 1 and observed not in self._seen_states
         raise CheckFailedError(
-            problem, *contrasted(expected, observed), fix, hint=advice.RECORDS if is_new_state else ""
+            problem, *format_difference(expected, observed), fix, hint=advice.UNDO_RECORDS_HINT if is_new_state else ""
         )
 
     # ---- Calls -------------------------------------------------------------------------------------------------------
 
-    async def open_call(self, changes: Arguments | None = None) -> ProbedCall:
+    async def open_call(self, overrides: Arguments | None = None) -> ProbedCall:
         """Create a call and capture its arguments and `before` state, without running the tool."""
-        arguments = self._arguments | (changes or {})
+        arguments = self._arguments | (overrides or {})
 
-        async def open_it() -> ProbedCall:
-            given = await reach_function(self._invoker, arguments, None)
-            self._masks.append(given.redact)
-            call = ProbedCall(given, self._keyed)
-            await call.open()
+        async def prepare() -> ProbedCall:
+            call_arguments = await invoke_and_intercept(self._invoker, arguments, None)
+            self._masks.append(call_arguments.redact)
+            call = ProbedCall(call_arguments, self._keyed_calls)
+            await call.prepare()
             return call
 
-        call = await self._limited("preparing the call (its arguments, key, resource, labels and before)", open_it)
-        self._calls[call] = arguments
+        call = await self._run_user_code(
+            "preparing the call (its arguments, key, resource, labels and before)", prepare
+        )
+        self._arguments_by_call[call] = arguments
         return call
 
-    async def send(self, call: ProbedCall, how: str = "is sent", *, traffic: Traffic | None = None) -> None:
+    async def send(self, call: ProbedCall, description: str = "is sent", *, traffic: Traffic | None = None) -> None:
         """Run one attempt of the tool. Store its outcome in `call` and its network exchanges in `traffic`."""
         self.results.calls += 1
-        self.sent.append(call)
-        index = len(self._steps)
-        self._steps.append(f"{self.name_of(call)} {how}")
-        began_s = time.monotonic()
+        self.sent_calls.append(call)
+        step_index = len(self._steps)
+        self._steps.append(f"{self.get_call_label(call)} {description}")
+        started_s = time.monotonic()
         call.traffic = traffic
         has_fault = traffic is not None and traffic.fault is not None
-        attempt = partial(reach_function, self._invoker, self._calls[call], call)
-        with nullcontext() if traffic is None else self._watching(traffic):
-            await self._limited("the tool", attempt, _RECONNECTING_S if has_fault else 0)
-        if traffic is not None and traffic.played:
-            self.record(f"the tool {self.outcome_of(call)}")
+        attempt = partial(invoke_and_intercept, self._invoker, self._arguments_by_call[call], call)
+        with nullcontext() if traffic is None else self._capture_traffic(traffic):
+            await self._run_user_code("the tool", attempt, _RECONNECT_ALLOWANCE_S if has_fault else 0)
+        if traffic is not None and traffic.injected_fault:
+            self.record_step(f"the tool {self.describe_outcome(call)}")
         else:
-            self._steps[index] += f", and {self.outcome_of(call)}"
-        if not has_fault and time.monotonic() - began_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
+            self._steps[step_index] += f", and {self.describe_outcome(call)}"
+        if not has_fault and time.monotonic() - started_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
-        if call.is_refused and call.answer is None:
-            await self._limited("the undo of an inner call", partial(call.undo_inner_calls, with_answer=True))
+        if call.is_refused and call.stored_result is None:
+            await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
     @contextmanager
-    def _watching(self, traffic: Traffic) -> Iterator[None]:
+    def _capture_traffic(self, traffic: Traffic) -> Iterator[None]:
         """Watch the tool's sockets, and record any injected fault as a step even if the tool then hangs."""
         try:
-            with watching(traffic):
+            with patch_sockets(traffic):
                 yield
         finally:
-            self.has_seen_exchange |= any(exchange.is_answered for exchange in traffic.exchanges)
-            if traffic.played:
-                traffic.played = self._masked(traffic.played)
-                self.record(traffic.played)
+            self.has_seen_exchange |= any(exchange.has_response for exchange in traffic.exchanges)
+            if traffic.injected_fault:
+                traffic.injected_fault = self._redact(traffic.injected_fault)
+                self.record_step(traffic.injected_fault)
 
-    async def undo(self, call: ProbedCall, *, with_answer: bool, when: str = "") -> None:
+    async def undo(self, call: ProbedCall, *, with_result: bool, when: str = "") -> None:
         """Run the undo, with up to two retries if it raises. `when` only describes the step in the report."""
-        answer = "with the answer" if with_answer else "without an answer"
-        self.record(f"the undo of {self.name_of(call)} runs {answer}{when and ', '}{when}")
+        result_text = "with the answer" if with_result else "without an answer"
+        self.record_step(f"the undo of {self.get_call_label(call)} runs {result_text}{when and ', '}{when}")
         failures: list[CheckFailedError] = []
-        for delay_s in (0, self.patience_s / 4, self.patience_s * 3 / 4):
+        for delay_s in (0, self.wait_timeout_s / 4, self.wait_timeout_s * 3 / 4):
             await asyncio.sleep(delay_s)
             self.results.undos += 1
             try:
-                await self._limited("the undo", partial(call.undo, with_answer=with_answer))
+                await self._run_user_code("the undo", partial(call.undo, with_result=with_result))
             except CheckFailedError as failure:
                 failures.append(failure)
                 continue
@@ -366,7 +368,7 @@ class ProbeSession:
 
     async def look_up(self, call: ProbedCall, when: str) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
-        step = f"lookup is asked for {self.name_of(call)}, {when}"
+        step = f"lookup is asked for {self.get_call_label(call)}, {when}"
         if step not in self._steps:
-            self.record(step)
-        return await self._limited("lookup", call.look_up)
+            self.record_step(step)
+        return await self._run_user_code("lookup", call.look_up)

@@ -31,50 +31,50 @@ _Connection = socket.socket | ssl.SSLObject
 
 _HEAD_BYTES = 512
 _DRAIN_BYTES = 1 << 16
-_DRAIN_S = 1.0
+_DRAIN_TIMEOUT_S = 1.0
 
-_TRAFFIC: ContextVar[Traffic | None] = ContextVar("epochfence_probed_traffic", default=None)
-_watched: list[Traffic] = []
+_CURRENT_TRAFFIC: ContextVar[Traffic | None] = ContextVar("epochfence_probed_traffic", default=None)
+_active_traffic: list[Traffic] = []
 _patches = ExitStack()
-_patching = threading.Lock()
+_patch_lock = threading.Lock()
 
 
 @contextmanager
-def watching(traffic: Traffic) -> Iterator[None]:
+def patch_sockets(traffic: Traffic) -> Iterator[None]:
     """Install the patches for one attempt. Concurrent probes share them, and the last to finish removes them."""
-    with _patching:
-        if not _watched:
-            for owner, name, wrapper in (*_WRAPPERS, *_sleep_wrappers()):
-                _patches.enter_context(patch.object(owner, name, _around(getattr(owner, name), wrapper)))
-        _watched.append(traffic)
+    with _patch_lock:
+        if not _active_traffic:
+            for owner, name, wrapper in (*_WRAPPERS, *_find_sleep_wrappers()):
+                _patches.enter_context(patch.object(owner, name, _wrap(getattr(owner, name), wrapper)))
+        _active_traffic.append(traffic)
     try:
         yield
     finally:
-        with _patching:
-            _watched.remove(traffic)
-            if not _watched:
+        with _patch_lock:
+            _active_traffic.remove(traffic)
+            if not _active_traffic:
                 _patches.close()
 
 
 @contextmanager
-def sending_as(traffic: Traffic | None) -> Iterator[None]:
+def attribute_sends_to(traffic: Traffic | None) -> Iterator[None]:
     """Attribute the sends of this block, including those of its tasks and executor jobs, to `traffic`."""
-    token = _TRAFFIC.set(traffic)
+    token = _CURRENT_TRAFFIC.set(traffic)
     try:
         yield
     finally:
-        _TRAFFIC.reset(token)
+        _CURRENT_TRAFFIC.reset(token)
 
 
-def _own_traffic() -> Traffic | None:
-    traffic = _TRAFFIC.get()
-    return traffic if traffic in _watched else None
+def _get_current_traffic() -> Traffic | None:
+    traffic = _CURRENT_TRAFFIC.get()
+    return traffic if traffic in _active_traffic else None
 
 
-def _around(real: _Function, wrapper: _Function) -> _Function:
-    @wraps(real)
-    def wrapped(*args: Any, **named: Any) -> Any:
-        return wrapper(real, *args, **named)
+def _wrap(original: _Function, wrapper: _Function) -> _Function:
+    @wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
 
     return wrapped
 
@@ -83,15 +83,15 @@ class TlsResetError(ssl.SSLEOFError, ConnectionResetError):
     """A connection reset raised from an SSLObject. anyio translates SSLEOFError; asyncio propagates it as is."""
 
 
-def _break(connection: _Connection) -> OSError:
+def _break_connection(connection: _Connection) -> OSError:
     """Shut down a connection, and return the error to raise in the client. The server sees an orderly close."""
-    reason = (errno.ECONNRESET, "Connection reset by the probe")
+    error_args = (errno.ECONNRESET, "Connection reset by the probe")
     if isinstance(connection, ssl.SSLObject):
-        return TlsResetError(*reason)
+        return TlsResetError(*error_args)
     with suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_WR)
         threading.Thread(target=_drain, args=[os.dup(connection.fileno())], daemon=True).start()
-    return ConnectionResetError(*reason)
+    return ConnectionResetError(*error_args)
 
 
 def _drain(descriptor: int) -> None:
@@ -99,28 +99,28 @@ def _drain(descriptor: int) -> None:
     with ExitStack() as stack, suppress(OSError), selectors.DefaultSelector() as selector:
         stack.callback(os.close, descriptor)
         selector.register(descriptor, selectors.EVENT_READ)
-        until_s = time.monotonic() + _DRAIN_S
-        while time.monotonic() < until_s and selector.select(_DRAIN_S):
+        deadline_s = time.monotonic() + _DRAIN_TIMEOUT_S
+        while time.monotonic() < deadline_s and selector.select(_DRAIN_TIMEOUT_S):
             if not os.read(descriptor, _DRAIN_BYTES):
                 return
 
 
-def _admit(sock: socket.socket) -> bool:
-    traffic = _own_traffic()
-    return traffic is None or sock.type != socket.SOCK_STREAM or traffic.admit()
+def _allow_connect(sock: socket.socket) -> bool:
+    traffic = _get_current_traffic()
+    return traffic is None or sock.type != socket.SOCK_STREAM or traffic.try_reach_server()
 
 
-def _connect(real: _Function, sock: socket.socket, address: Any) -> Any:
-    if not _admit(sock):
+def _connect(original: _Function, sock: socket.socket, address: Any) -> Any:
+    if not _allow_connect(sock):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused by the probe")
-    return real(sock, address)
+    return original(sock, address)
 
 
-def _connect_ex(real: _Function, sock: socket.socket, address: Any) -> Any:
-    return real(sock, address) if _admit(sock) else errno.ECONNREFUSED
+def _connect_ex(original: _Function, sock: socket.socket, address: Any) -> Any:
+    return original(sock, address) if _allow_connect(sock) else errno.ECONNREFUSED
 
 
-def _peer_of(connection: _Connection) -> str:
+def _format_peer(connection: _Connection) -> str:
     """Return the server's address, or "" if there is none, as for an event loop's self-pipe."""
     if isinstance(connection, ssl.SSLObject):
         return connection.server_hostname or "a TLS server"
@@ -134,90 +134,90 @@ def _peer_of(connection: _Connection) -> str:
 
 
 def _report_send(connection: _Connection, data: Any) -> None:
-    traffic = _own_traffic()
-    for other in _watched.copy():
+    traffic = _get_current_traffic()
+    for other in _active_traffic.copy():
         if other is not traffic:
             other.release(connection)
     if traffic is None:
         return
-    peer = _peer_of(connection)
+    peer = _format_peer(connection)
     head = bytes(memoryview(data)[:_HEAD_BYTES])
     if peer and head and not traffic.record_send(connection, peer, head):
-        raise _break(connection)
+        raise _break_connection(connection)
 
 
-def _send(real: _Function, connection: _Connection, data: Any, *args: Any, **named: Any) -> Any:
+def _send(original: _Function, connection: _Connection, data: Any, *args: Any, **kwargs: Any) -> Any:
     _report_send(connection, data)
-    return real(connection, data, *args, **named)
+    return original(connection, data, *args, **kwargs)
 
 
-def _sendmsg(real: _Function, sock: socket.socket, buffers: Any, *args: Any) -> Any:
+def _sendmsg(original: _Function, sock: socket.socket, buffers: Any, *args: Any) -> Any:
     buffers = list(buffers)
     _report_send(sock, next(filter(None, buffers), b""))
-    return real(sock, buffers, *args)
+    return original(sock, buffers, *args)
 
 
-def _awaiting(connection: _Connection, flags: int = 0) -> Traffic | None:
+def _find_waiting_traffic(connection: _Connection, flags: int = 0) -> Traffic | None:
     if flags & socket.MSG_PEEK:
         return None
-    return next((traffic for traffic in _watched.copy() if traffic.awaits_answer(connection)), None)
+    return next((traffic for traffic in _active_traffic.copy() if traffic.is_awaiting_response(connection)), None)
 
 
-def _read_answer(traffic: Traffic, connection: _Connection, read: Callable[[int], bytes], size: int) -> bytes:
+def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[int], bytes], size: int) -> bytes:
     # Leave room in the caller's buffer for the `Connection: close` header that `traffic` may insert.
-    needs_room = traffic.ends_keep_alive and size > _HEAD_BYTES and connection not in traffic.sessions
+    needs_room = traffic.disable_keep_alive and size > _HEAD_BYTES and connection not in traffic.stateful_connections
     data = read(size - len(CLOSE_HEADER) if needs_room else size)
     if not data:
         return data
-    answer = traffic.record_answer(connection, data)
-    if answer is None:
-        raise _break(connection)
-    return answer if len(answer) <= size else data
+    response = traffic.record_response(connection, data)
+    if response is None:
+        raise _break_connection(connection)
+    return response if len(response) <= size else data
 
 
-def _read_answer_into(traffic: Traffic, connection: _Connection, read_into: _Function, buffer: Any, size: int) -> int:
+def _read_response_into(traffic: Traffic, connection: _Connection, read_into: _Function, buffer: Any, size: int) -> int:
     with memoryview(buffer).cast("B") as view:
         size = min(size, len(view)) if size > 0 else len(view)
-        answer = _read_answer(traffic, connection, lambda most: bytes(view[: read_into(most)]), size)
-        view[: len(answer)] = answer
-    return len(answer)
+        response = _read_response(traffic, connection, lambda limit: bytes(view[: read_into(limit)]), size)
+        view[: len(response)] = response
+    return len(response)
 
 
-def _recv(real: _Function, sock: socket.socket, size: int, flags: int = 0) -> Any:
-    traffic = _awaiting(sock, flags)
+def _recv(original: _Function, sock: socket.socket, size: int, flags: int = 0) -> Any:
+    traffic = _find_waiting_traffic(sock, flags)
     if traffic is None:
-        return real(sock, size, flags)
-    return _read_answer(traffic, sock, lambda most: real(sock, most, flags), size)
+        return original(sock, size, flags)
+    return _read_response(traffic, sock, lambda limit: original(sock, limit, flags), size)
 
 
-def _recv_into(real: _Function, sock: socket.socket, buffer: Any, nbytes: int = 0, flags: int = 0) -> Any:
-    traffic = _awaiting(sock, flags)
+def _recv_into(original: _Function, sock: socket.socket, buffer: Any, nbytes: int = 0, flags: int = 0) -> Any:
+    traffic = _find_waiting_traffic(sock, flags)
     if traffic is None:
-        return real(sock, buffer, nbytes, flags)
-    return _read_answer_into(traffic, sock, lambda most: real(sock, buffer, most, flags), buffer, nbytes)
+        return original(sock, buffer, nbytes, flags)
+    return _read_response_into(traffic, sock, lambda limit: original(sock, buffer, limit, flags), buffer, nbytes)
 
 
-def _read_tls(real: _Function, connection: _Connection, len: int = 1024, buffer: Any = None) -> Any:
-    traffic = _awaiting(connection)
+def _read_tls(original: _Function, connection: _Connection, len: int = 1024, buffer: Any = None) -> Any:
+    traffic = _find_waiting_traffic(connection)
     if traffic is None:
-        return real(connection, len, buffer)
+        return original(connection, len, buffer)
     if buffer is None:
-        return _read_answer(traffic, connection, lambda most: real(connection, most), len)
-    return _read_answer_into(traffic, connection, lambda most: real(connection, most, buffer), buffer, len)
+        return _read_response(traffic, connection, lambda limit: original(connection, limit), len)
+    return _read_response_into(traffic, connection, lambda limit: original(connection, limit, buffer), buffer, len)
 
 
-def _submit(real: _Function, executor: ThreadPoolExecutor, job: _Function, /, *args: Any, **named: Any) -> Any:
+def _submit(original: _Function, executor: ThreadPoolExecutor, job: _Function, /, *args: Any, **kwargs: Any) -> Any:
     """Propagate the current traffic to an executor job, which does not inherit context variables."""
-    traffic = _own_traffic()
-    return real(executor, job if traffic is None else sending_as(traffic)(job), *args, **named)
+    traffic = _get_current_traffic()
+    return original(executor, job if traffic is None else attribute_sends_to(traffic)(job), *args, **kwargs)
 
 
-def _sleep(real: _Function, delay: float, *args: Any, **named: Any) -> Any:
-    traffic = _own_traffic()
-    return real(delay if traffic is None else traffic.shorten_sleep(delay), *args, **named)
+def _sleep(original: _Function, delay: float, *args: Any, **kwargs: Any) -> Any:
+    traffic = _get_current_traffic()
+    return original(delay if traffic is None else traffic.shorten_sleep(delay), *args, **kwargs)
 
 
-def _sleep_wrappers() -> Iterator[tuple[object, str, _Function]]:
+def _find_sleep_wrappers() -> Iterator[tuple[object, str, _Function]]:
     """Yield patches for `time.sleep` and `asyncio.sleep`, including copies imported by name, as in redis-py."""
     for module in sys.modules.copy().values():
         sleep = vars(module).get("sleep") if type(module) is ModuleType else None

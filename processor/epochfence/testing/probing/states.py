@@ -5,7 +5,7 @@ from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from os.path import commonprefix
 from typing import Any
 
-_CHARACTERS = 400
+_MAX_CHARACTERS = 400
 _CONTEXT_CHARACTERS = 80
 
 
@@ -19,9 +19,9 @@ def snapshot(state: Any) -> Any:
         return [snapshot(item) for item in list(state)]
     if isinstance(state, tuple):
         return tuple(map(snapshot, state))
-    equality: object = type(state).__eq__
+    eq_method: object = type(state).__eq__
     # The type compares by identity, so a copy would never be equal. Compare its public attributes instead.
-    if equality is object.__eq__:
+    if eq_method is object.__eq__:
         fields = {name: value for name, value in getattr(state, "__dict__", {}).items() if not name.startswith("_")}
         return snapshot(fields) if fields else state
     try:
@@ -30,17 +30,17 @@ def snapshot(state: Any) -> Any:
         return state
 
 
-def shortened(text: str, start: int = 0) -> str:
+def truncate(text: str, start: int = 0) -> str:
     """Return a bounded excerpt from `start`, with an ellipsis wherever text was cut."""
     head = "…" if start else ""
-    tail = "…" if len(text) > start + _CHARACTERS else ""
-    return head + text[start : start + _CHARACTERS] + tail
+    tail = "…" if len(text) > start + _MAX_CHARACTERS else ""
+    return head + text[start : start + _MAX_CHARACTERS] + tail
 
 
-def contrasted(expected: Any, observed: Any) -> tuple[str, str]:
+def format_difference(expected: Any, observed: Any) -> tuple[str, str]:
     """Return the reprs of both states. Long ones are truncated around their first difference."""
     texts = [repr(expected), repr(observed)]
     start = 0
-    if max(map(len, texts)) > _CHARACTERS:
+    if max(map(len, texts)) > _MAX_CHARACTERS:
         start = max(len(commonprefix(texts)) - _CONTEXT_CHARACTERS, 0)  # noqa: RUF071 - these are not paths
-    return shortened(texts[0], start), shortened(texts[1], start)
+    return truncate(texts[0], start), truncate(texts[1], start)
