@@ -24,7 +24,7 @@ from pydantic_settings import (
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.text.input import CONFIG_VARIABLE, at_home, read_file
+from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
 
 log = Log()
 
@@ -150,7 +150,7 @@ class Settings(BaseSettings):
     def _in_the_home_directory(cls, value: Path | None) -> Path | None:
         if value is None:
             return None
-        return at_home(value)
+        return expand_home(value)
 
     @field_validator("kafka", mode="before")
     @classmethod
@@ -160,7 +160,7 @@ class Settings(BaseSettings):
             return value
         properties = dict(_flat(value))
         return {
-            name: str(at_home(Path(text))) if isinstance(text, str) and _PATHS.fullmatch(name) else text
+            name: str(expand_home(Path(text))) if isinstance(text, str) and _PATHS.fullmatch(name) else text
             for name, text in properties.items()
         }
 
@@ -200,7 +200,7 @@ def _in_file() -> dict[str, Any]:
 
 
 def _settings_file() -> Path:
-    return at_home(Path(os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE))
+    return expand_home(Path(os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE))
 
 
 def _variable(setting: str) -> str | None:

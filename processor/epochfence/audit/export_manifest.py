@@ -20,7 +20,7 @@ from epochfence.log.topics import CALL_TOPICS, DECISIONS, EPOCH_TABLE, INPUT_TOP
 from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.system.files import replace_file
-from epochfence.text.input import TextError, decoded
+from epochfence.text.input import TextError, decode_text
 
 FORMAT: Literal["epochfence-export"] = "epochfence-export"
 FORMAT_VERSION = 1
@@ -201,7 +201,7 @@ def read_manifest(directory: Path) -> Manifest:
     if path.exists() and not path.is_file():
         raise UsageError(f"cannot read {path}: it is no file")
     try:
-        text = decoded(path.read_bytes())
+        text = decode_text(path.read_bytes())
     except FileNotFoundError:
         raise UsageError(
             f"{directory} has no {MANIFEST_FILE_NAME}: it is no export, or one that was not finished. `epochfence audit export` "

@@ -26,7 +26,7 @@ from epochfence.logger import configure_logs, configure_logs_later
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import matches_tool_name, shell_quote
-from epochfence.text.input import CONFIG_VARIABLE, at_home
+from epochfence.text.input import CONFIG_VARIABLE, expand_home
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 
@@ -81,7 +81,7 @@ def format_current_options(bootstrap_servers: str | None, prefix: str | None) ->
 def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     """Return options that select this log from any shell and directory, such as for a command in an alert."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    config_path = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
+    config_path = expand_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)
     location_options = format_log_options(settings, address)
     if not config_path.is_file():

@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any, ClassVar
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.text.input import LineInput, lines_of
+from epochfence.text.input import LineInput, iter_lines
 from epochfence.text.printable import printable, printable_json
 
 _ENCODING_ERROR_HANDLER = "epochfence.legible"
@@ -168,7 +168,7 @@ def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[by
             descriptor = sys.stdin.fileno()
     except (AttributeError, OSError):
         # sys.stdin was replaced by an object without a file descriptor.
-        return lines_of(sys.stdin.buffer)
+        return iter_lines(sys.stdin.buffer)
     return iter(LineInput(descriptor, is_busy))
 
 

@@ -27,7 +27,7 @@ from epochfence.cli._options import ConfigFile, LogFile
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
 from epochfence.engine.hot_path import get_hot_path_mode
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.text.input import CONFIG_VARIABLE, at_home
+from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.printable import printable
 
 COMMAND_GROUPS = {
@@ -126,7 +126,7 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             raise UsageError("--log names a file and --bootstrap-servers a cluster: give one of them")
         if log is not None and kwargs.get("from_dir") is not None:
             raise UsageError("--log names a log and --from an export: give one of them")
-        paths = {name: at_home(value) for name, value in kwargs.items() if isinstance(value, Path)}
+        paths = {name: expand_home(value) for name, value in kwargs.items() if isinstance(value, Path)}
         with _override_environment(config, log):
             return function(**{**kwargs, **paths})
 

@@ -19,7 +19,7 @@ from epochfence.simulation.policies import LEGEND, compare_policies, format_narr
 from epochfence.simulation.simulate import TraceResult, as_json, format_report
 from epochfence.simulation.simulate import simulate as run_trace
 from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, TEMPLATE, NamedTrace, from_chunks, get_trace
-from epochfence.text.input import chunks_of
+from epochfence.text.input import iter_chunks
 from epochfence.text.printable import printable
 
 MAX_EXIT_CODE = 100
@@ -158,6 +158,6 @@ def _report_undecodable_lines(run: TraceResult) -> None:
 def _read_trace(path: Path, allow_undecodable: bool) -> NamedTrace:
     try:
         with path.open("rb") as file:
-            return from_chunks(path.name, chunks_of(file), allow_undecodable=allow_undecodable)
+            return from_chunks(path.name, iter_chunks(file), allow_undecodable=allow_undecodable)
     except OSError as error:
         raise UsageError(f"cannot read the trace file {path}: {error.strerror}") from None

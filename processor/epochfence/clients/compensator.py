@@ -47,7 +47,7 @@ from epochfence.stories.sentences import format_command
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import callback_threads, run_in_thread
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
@@ -590,7 +590,7 @@ async def _run_undo(function: CompensationFunction, run: CompensationRun, includ
     if isinstance(result.error, NoAnswer):
         raise result.error
     if isinstance(result.error, NotCompensated):
-        text = without_credentials((result.error.payload or b"").decode(errors="replace"))
+        text = mask_credentials((result.error.payload or b"").decode(errors="replace"))
         if text == ReasonCode.NO_UNDO:
             reason = text
         elif include_messages:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from epochfence.errors import UsageError
 from epochfence.log.file.paths import get_data_directory
 from epochfence.system.files import replace_file
-from epochfence.text.input import at_home
+from epochfence.text.input import expand_home
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import AdminClient
@@ -75,7 +75,7 @@ class BrokerDirectory:
     """The local broker's data directory and state file."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self.path = at_home(path or default_directory()).resolve()
+        self.path = expand_home(path or default_directory()).resolve()
         self.state_file = self.path / "broker.json"
 
     def status(self) -> RunningBroker | None:

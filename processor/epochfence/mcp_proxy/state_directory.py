@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from epochfence.errors import UsageError
 from epochfence.system.files import replace_file
-from epochfence.text.input import at_home
+from epochfence.text.input import expand_home
 
 _SOCKET_PATH_MAX_BYTES = 100
 _TEMP_DIR_PREFIX = "epochfence-"
@@ -177,4 +177,4 @@ def get_generated_configs_directory() -> Path:
 
 def _get_state_root() -> Path:
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
-    return at_home(Path(state_home)) / "epochfence" / "mcp"
+    return expand_home(Path(state_home)) / "epochfence" / "mcp"

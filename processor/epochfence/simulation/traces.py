@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from epochfence.errors import UsageError
-from epochfence.text.input import FILE_MAX_BYTES, TextError, lines_of
+from epochfence.text.input import FILE_MAX_BYTES, TextError, iter_lines
 from epochfence.wire.jsonl import LineError, read_event
 
 _Line = dict[str, Any]
@@ -342,7 +342,7 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     lines = []
     size = 0
     try:
-        for line in lines_of(chunks):
+        for line in iter_lines(chunks):
             assert line is not None, "the chunks have none"
             lines.append(line)
             size += len(line)

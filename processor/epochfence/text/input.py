@@ -20,32 +20,34 @@ LINE_MAX_BYTES = 16 << 20
 FILE_MAX_BYTES = 16 << 20
 BLANK_LINES_MAX = 100_000
 """The limit on consecutive blank lines."""
-NUL_CAUSE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
+NUL_ERROR_MESSAGE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
 _CHUNK_BYTES = 1 << 16
-_MARK = codecs.BOM_UTF8
-_DOS_END = b"\x1a"
+_UTF_8_BOM = codecs.BOM_UTF8
+_DOS_EOF = b"\x1a"
 """Ctrl-Z, which `copy a+b c` appends on Windows."""
-_UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class TextError(ValueError):
     """The input is wrongly encoded or too long."""
 
 
-def decoded(text: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode UTF-8 (with or without a BOM) or UTF-16 (with a BOM). Raise TextError for anything else."""
-    encoding = "utf-16" if text.startswith(_UTF_16_MARKS) else "utf-8-sig"
+    encoding = "utf-16" if data.startswith(_UTF_16_BOMS) else "utf-8-sig"
     try:
-        found = text.decode(encoding)
+        decoded_text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        line = text.count(b"\n", 0, error.start) + 1
-        raise TextError(f"line {line} is not in {encoding.removesuffix('-sig').upper()}: save it as UTF-8") from None
-    if "\0" in found:
-        raise TextError(NUL_CAUSE)
-    return found
+        line_number = data.count(b"\n", 0, error.start) + 1
+        raise TextError(
+            f"line {line_number} is not in {encoding.removesuffix('-sig').upper()}: save it as UTF-8"
+        ) from None
+    if "\0" in decoded_text:
+        raise TextError(NUL_ERROR_MESSAGE)
+    return decoded_text
 
 
-def at_home(path: Path) -> Path:
+def expand_home(path: Path) -> Path:
     """Expand a leading `~`. Raise UsageError if the home directory is unknown."""
     try:
         return path.expanduser()
@@ -57,54 +59,54 @@ def read_file(path: Path) -> str:
     """Read a text file, normalizing line endings to LF. Raise UsageError, naming the file, on failure."""
     try:
         with path.open("rb") as file:
-            text = file.read(FILE_MAX_BYTES + 1)
-        if len(text) > FILE_MAX_BYTES:
+            data = file.read(FILE_MAX_BYTES + 1)
+        if len(data) > FILE_MAX_BYTES:
             raise TextError(f"it is longer than {FILE_MAX_BYTES >> 20} MiB")
-        return decoded(text).replace("\r\n", "\n").replace("\r", "\n")
+        return decode_text(data).replace("\r\n", "\n").replace("\r", "\n")
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except TextError as error:
         raise UsageError(f"cannot read {path}: {error}") from None
 
 
-def lines_of(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
+def iter_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
     """Yield UTF-8 lines without their LF, CR or CRLF endings, dropping trailing blank lines.
 
     Raises TextError if a line is too long.
     """
-    blank = 0
-    for line in _ended(_in_utf_8(chunks)):
+    pending_blank_lines = 0
+    for line in _split_lines(_transcode_to_utf_8(chunks)):
         if line is None:
             yield None
-        elif line.strip() in (b"", _MARK, _DOS_END):
-            blank += 1
-            if blank > BLANK_LINES_MAX:
+        elif line.strip() in (b"", _UTF_8_BOM, _DOS_EOF):
+            pending_blank_lines += 1
+            if pending_blank_lines > BLANK_LINES_MAX:
                 raise TextError(f"blank, as are {BLANK_LINES_MAX:,} before it")
         else:
-            for _ in range(blank):
+            for _ in range(pending_blank_lines):
                 yield b""
-            blank = 0
+            pending_blank_lines = 0
             yield line
 
 
-def _ended(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    rest = bytearray()
+def _split_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
+    buffer = bytearray()
     for chunk in chunks:
         if chunk is None:
             yield None
             continue
-        *lines, last = chunk.split(b"\n")
+        *lines, partial_line = chunk.split(b"\n")
         for line in lines:
-            rest += line
-            yield from _without_returns(bytes(rest))
-            rest.clear()
-        rest += last
-        if len(rest) > LINE_MAX_BYTES:
+            buffer += line
+            yield from _split_on_carriage_returns(bytes(buffer))
+            buffer.clear()
+        buffer += partial_line
+        if len(buffer) > LINE_MAX_BYTES:
             raise TextError(f"longer than {LINE_MAX_BYTES >> 20} MiB")
-    yield from _without_returns(bytes(rest))
+    yield from _split_on_carriage_returns(bytes(buffer))
 
 
-def _without_returns(line: bytes) -> Iterator[bytes]:
+def _split_on_carriage_returns(line: bytes) -> Iterator[bytes]:
     line = line.rstrip(b"\r")
     if b"\r" in line:
         yield from line.split(b"\r")
@@ -112,24 +114,24 @@ def _without_returns(line: bytes) -> Iterator[bytes]:
         yield line
 
 
-def _in_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
+def _transcode_to_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
     """Convert the stream to UTF-8 if it starts with a UTF-16 BOM. Otherwise pass it through."""
     chunks = iter(chunks)
     # Read just enough to detect a two-byte BOM, which may be split across chunks.
-    first = b""
+    prefix = b""
     for chunk in chunks:
-        first += chunk or b""
+        prefix += chunk or b""
         if chunk is None:
             yield None
-        elif len(first) > 1 or first[:1] not in (b"\xff", b"\xfe"):
+        elif len(prefix) > 1 or prefix[:1] not in (b"\xff", b"\xfe"):
             break
-    if not first.startswith(_UTF_16_MARKS):
-        yield first
+    if not prefix.startswith(_UTF_16_BOMS):
+        yield prefix
         yield from chunks
         return
     # With surrogatepass, a lone surrogate invalidates only its own line instead of the whole stream.
     decoder = codecs.getincrementaldecoder("utf-16")("surrogatepass")
-    yield decoder.decode(first).encode("utf-8", "surrogatepass")
+    yield decoder.decode(prefix).encode("utf-8", "surrogatepass")
     for chunk in chunks:
         yield None if chunk is None else decoder.decode(chunk).encode("utf-8", "surrogatepass")
     if decoder.getstate()[0]:
@@ -144,16 +146,16 @@ class LineInput:
     Raises TextError like `iter_lines`, and UsageError if the descriptor cannot be read.
     """
 
-    def __init__(self, descriptor: int, busy: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, descriptor: int, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._descriptor = descriptor
-        self._busy = busy
+        self._is_busy = is_busy
 
     def __iter__(self) -> Iterator[bytes | None]:
-        return lines_of(self._chunks())
+        return iter_lines(self._read_chunks())
 
-    def _chunks(self) -> Iterator[bytes | None]:
+    def _read_chunks(self) -> Iterator[bytes | None]:
         while True:
-            while not self._is_readable(0) and self._busy():
+            while not self._is_readable(0) and self._is_busy():
                 yield None
             self._is_readable(None)
             try:
@@ -170,6 +172,6 @@ class LineInput:
         return bool(select.select([self._descriptor], [], [], timeout_s)[0])
 
 
-def chunks_of(file: BinaryIO) -> Iterator[bytes]:
+def iter_chunks(file: BinaryIO) -> Iterator[bytes]:
     while chunk := file.read(_CHUNK_BYTES):
         yield chunk

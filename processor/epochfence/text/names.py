@@ -3,17 +3,17 @@
 import re
 
 
-def words_of(name: str) -> list[str]:
+def split_singular_words(name: str) -> list[str]:
     """Split and singularize: `createEntities` and `create_entity` both give `["create", "entity"]`."""
-    return [_singular(word) for word in words_as_written(name)]
+    return [_singularize(word) for word in split_words(name)]
 
 
-def words_as_written(name: str) -> list[str]:
+def split_words(name: str) -> list[str]:
     """Split at separators, capitals and digits, and lowercase the words."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", name)]
 
 
-def _singular(word: str) -> str:
+def _singularize(word: str) -> str:
     """Strip a regular English plural ending."""
     if word.endswith("ies") and len(word) > 4:
         return word[:-3] + "y"

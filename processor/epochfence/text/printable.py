@@ -8,7 +8,7 @@ import re
 
 # Characters that JSON leaves unescaped but a terminal may interpret: DEL, C1 controls, and bidirectional or zero-width
 # marks.
-_UNSEEN_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
+_UNSAFE_JSON_CHARS = re.compile("[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 
 
 def printable(text: str) -> str:
@@ -20,4 +20,4 @@ def printable(text: str) -> str:
 
 def printable_json(line: str) -> str:
     """Escape terminal-unsafe characters in a line of JSON without changing its parsed value."""
-    return _UNSEEN_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", line)
+    return _UNSAFE_JSON_CHARS.sub(lambda match: f"\\u{ord(match[0]):04x}", line)

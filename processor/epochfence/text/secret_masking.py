@@ -7,7 +7,7 @@ handles only error messages, so it can be aggressive: it also hides a URL's user
 import re
 from itertools import pairwise
 
-from epochfence.text.names import words_of
+from epochfence.text.names import split_singular_words
 
 # Matches a name split into words, such as "api key". "page token" and "max token" are not secrets.
 _SECRET_NAME = re.compile(
@@ -15,73 +15,82 @@ _SECRET_NAME = re.compile(
     r"|(api|access|private|secret|signing|license) ?key|\b(pass|pwd|pat|pin|t?otp|cv[cv]|auth|jwt))"
     r"( (value|string|confirmation|\d+))?$"
 )
-_ASSIGNED_NAMES = r"password|secret|token|api[_-]?key"
+_SECRET_KEYWORDS = r"password|secret|token|api[_-]?key"
 # Captures x in "://user:x@host", "Bearer x" and "password=x".
-_WITHIN_A_TEXT = re.compile(
+_INLINE_SECRET = re.compile(
     r"(?:://[^\s:/@]{0,99}:(?=[^\s/@]{1,999}@)|Bearer "
-    rf"|(?i:{_ASSIGNED_NAMES}|[?&]key)=[\"']?)"
+    rf"|(?i:{_SECRET_KEYWORDS}|[?&]key)=[\"']?)"
     r"([^\s@&;\"']+)"
 )
 # Captures a quoted shell word, or a bare one that is not an option.
 _SHELL_VALUE = r"[\"']?((?<=\")[^\"\n]+(?=\")|(?<=')[^'\n]+(?=')|[^\s\"'-][^\s\"']*)"
-_NAMED_VALUES = (
+_NAME_VALUE_PATTERNS = (
     re.compile(r"[\"']([\w-]{1,64})[\"']: ?[\"']((?:[^\"'\\]|\\.)+)"),  # "name": "value"
     re.compile(rf"(?<!\S)--([\w-]{{1,64}})[ =]{_SHELL_VALUE}"),  # --name value
     re.compile(rf"(?<![^\s=])([A-Z][A-Z\d_]{{1,63}})={_SHELL_VALUE}"),  # NAME=value
     re.compile(r"(?:-H|--header)[ =][\"']?([\w-]{1,64}): ?([^\"'\n]+)"),
 )
-_NAMED_ITEM = re.compile(r"([\w.-]{1,64})(?:=|: ?)(.+)", re.DOTALL)
-_SUBCOMMAND = re.compile(r"(auth|secret|token|credential|cookie|pass|pin)s?")
-_IN_AN_ERROR = re.compile(
+_NAME_VALUE_ITEM = re.compile(r"([\w.-]{1,64})(?:=|: ?)(.+)", re.DOTALL)
+_SECRET_LIKE_SUBCOMMAND = re.compile(r"(auth|secret|token|credential|cookie|pass|pin)s?")
+_CREDENTIAL_IN_ERROR = re.compile(
     r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
     # A token, or a header value. Requiring a digit spares messages such as "password: required".
-    rf"|(\b(?:Bearer|Basic) |(?i:{_ASSIGNED_NAMES}): (?=[\w.~+/=-]*\d))[\w.~+/=-]{{8,}}"
+    rf"|(\b(?:Bearer|Basic) |(?i:{_SECRET_KEYWORDS}): (?=[\w.~+/=-]*\d))[\w.~+/=-]{{8,}}"
     # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
-    rf"|((?i:{_ASSIGNED_NAMES}|passwd|pwd|cookie)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
+    rf"|((?i:{_SECRET_KEYWORDS}|passwd|pwd|cookie)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
 )
-_LONGEST_ERROR = 4_000
+_MAX_ERROR_CHARS = 4_000
 
 
 def is_secret_name(name: str) -> bool:
     """Return whether the name usually holds a secret, like `newPassword` or `X-Api-Key`."""
-    return _SECRET_NAME.search(" ".join(words_of(name))) is not None
+    return _SECRET_NAME.search(" ".join(split_singular_words(name))) is not None
 
 
-def secrets_in_text(text: str) -> list[str]:
+def find_secrets_in_text(text: str) -> list[str]:
     """Find URL passwords, bearer tokens, and values as in `password=…`, `"password": "…"` and `--password …`."""
-    named = [value for form in _NAMED_VALUES for name, value in form.findall(text) if is_secret_name(name)]
-    return [*_WITHIN_A_TEXT.findall(text), *named]
+    named_secrets = [
+        value for pattern in _NAME_VALUE_PATTERNS for name, value in pattern.findall(text) if is_secret_name(name)
+    ]
+    return [*_INLINE_SECRET.findall(text), *named_secrets]
 
 
-def secret_in_item(previous: str, item: str, *, is_command: bool) -> str:
+def find_secret_in_item(previous: str, item: str, *, is_command: bool) -> str:
     """Return the secret suffix of a list item, as in `["token=x"]` or `["--token", "x"]`, or "" if there is none.
 
     Without a leading dash, `previous` is treated as a name only in commands such as `HSET user password x`. Any other
     list might simply be a list of field names.
     """
-    is_name = previous.startswith("-") or (is_command and not _SUBCOMMAND.fullmatch(previous))
-    if is_name and re.fullmatch(r"[\w.-]+", previous) and is_secret_name(previous) and not item.startswith("--"):
+    is_previous_a_name = previous.startswith("-") or (is_command and not _SECRET_LIKE_SUBCOMMAND.fullmatch(previous))
+    if (
+        is_previous_a_name
+        and re.fullmatch(r"[\w.-]+", previous)
+        and is_secret_name(previous)
+        and not item.startswith("--")
+    ):
         return item
     if previous in ("-u", "--user") and (login := re.fullmatch(r"[^\d:][^:]*:([^/].*)", item)):
         return login[1]
-    named = _NAMED_ITEM.fullmatch(item)
-    return named[2] if named and is_secret_name(named[1]) else ""
+    match = _NAME_VALUE_ITEM.fullmatch(item)
+    return match[2] if match and is_secret_name(match[1]) else ""
 
 
-def secrets_in_command(command: list[str]) -> list[str]:
+def find_secrets_in_command(command: list[str]) -> list[str]:
     """Find likely secrets among a command line's options, environment assignments and headers."""
-    found = []
-    for option, word in pairwise(["", *command]):
-        found += secrets_in_text(word)
-        options = [word.partition("=")[::2]]
-        if option.startswith("-") and "=" not in option:
-            options.append((option, word))
-        found += [value for name, value in options if is_secret_name(name)]
-        found += [value.partition(":")[2].strip() for name, value in options if name in ("--header", "-H")]
-    return [secret for secret in found if secret]
+    secrets = []
+    for previous, argument in pairwise(["", *command]):
+        secrets += find_secrets_in_text(argument)
+        name_value_pairs = [argument.partition("=")[::2]]
+        if previous.startswith("-") and "=" not in previous:
+            name_value_pairs.append((previous, argument))
+        secrets += [value for name, value in name_value_pairs if is_secret_name(name)]
+        secrets += [value.partition(":")[2].strip() for name, value in name_value_pairs if name in ("--header", "-H")]
+    return [secret for secret in secrets if secret]
 
 
-def without_credentials(text: str) -> str:
+def mask_credentials(text: str) -> str:
     """Truncate an error message and mask the credentials that HTTP and database clients typically put in it."""
-    return _IN_AN_ERROR.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text[:_LONGEST_ERROR])
+    return _CREDENTIAL_IN_ERROR.sub(
+        lambda match: f"{match[1] or match[2] or match[3] or ''}***", text[:_MAX_ERROR_CHARS]
+    )

@@ -23,7 +23,7 @@ from typing import Any, cast
 from epochfence.protocol.decisions import Chain, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.text.input import NUL_CAUSE, TextError
+from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
 
 EVENT_TYPES = ("tool_call", "timeout", "result", "compensation")
@@ -113,7 +113,7 @@ def _object(line: bytes) -> dict[str, Any]:
     if not text.strip():
         raise LineError("not a JSON object: the line is blank")
     if "\0" in text:
-        raise LineError(f"not a JSON object: {NUL_CAUSE}")
+        raise LineError(f"not a JSON object: {NUL_ERROR_MESSAGE}")
     try:
         value = json.loads(text, object_pairs_hook=_once, parse_constant=_Real, parse_float=_Real, parse_int=_whole)
     except json.JSONDecodeError as error:

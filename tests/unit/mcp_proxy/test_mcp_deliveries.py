@@ -16,7 +16,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
-from epochfence.text.secret_masking import secrets_in_command, secrets_in_text
+from epochfence.text.secret_masking import find_secrets_in_command, find_secrets_in_text
 from tests.support.mcp_peers.fenced_journal import SLOW, World, scene
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, WRITE_BACK, lands_after
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
@@ -315,11 +315,11 @@ def test_an_undo_cannot_use_an_unlogged_argument(tmp_path):
     [["--sudoPassword=hunter2"], ["-e", "GH_PAT=hunter2"], ["-H", "X-Workspace: hunter2"], ["--header=X-Id: hunter2"]],
 )
 def test_a_secret_on_the_command_line_is_found(words):
-    assert set(secrets_in_command(["npx", "-y", "server", *words, "folder"])) == {"hunter2"}
+    assert set(find_secrets_in_command(["npx", "-y", "server", *words, "folder"])) == {"hunter2"}
 
 
 @pytest.mark.parametrize(
     "text", ['{"user": "admin", "password": "hunter2"}', "login --user admin -v --api-key hunter2"]
 )
 def test_a_secret_is_found_in_a_text_that_holds_json_or_a_command(text):
-    assert secrets_in_text(text) == ["hunter2"]
+    assert find_secrets_in_text(text) == ["hunter2"]

@@ -7,7 +7,7 @@ import pytest
 
 from epochfence.mcp_proxy.authoring.server_state import build_success_pattern
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
-from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls, parse_tool, words_of
+from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls, parse_tool, split_singular_words
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:
@@ -121,9 +121,12 @@ def test_a_servers_own_word_counts_more_than_a_name(name: str, reads: bool | Non
 
 def test_names_have_the_same_words_however_they_are_written() -> None:
     assert (
-        words_of("createEntities") == words_of("create-entities") == words_of("create_entity") == ["create", "entity"]
+        split_singular_words("createEntities")
+        == split_singular_words("create-entities")
+        == split_singular_words("create_entity")
+        == ["create", "entity"]
     )
-    assert words_of("getHTTPStatus") == ["get", "http", "status"]
+    assert split_singular_words("getHTTPStatus") == ["get", "http", "status"]
 
 
 @pytest.mark.parametrize(("gives", "takes"), [("path", "path"), ("id", "note_id")])

@@ -16,7 +16,7 @@ from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import decode_body
 from epochfence.stories.commands import format_command, suggest_commands
 from epochfence.stories.sentences import format_group_reason
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32
@@ -218,7 +218,7 @@ def test_a_remark_is_bounded_and_leaves_the_reason_before_the_last_slash(detail)
 
 def test_credentials_in_an_error_are_hidden():
     text = "401 for 'https://ada:pw@api.test/v1?key=sk1&n=2' with Bearer abcdefgh.123"
-    assert without_credentials(text) == "401 for 'https://***@api.test/v1?key=***&n=***' with Bearer ***"
+    assert mask_credentials(text) == "401 for 'https://***@api.test/v1?key=***&n=***' with Bearer ***"
 
 
 @pytest.mark.parametrize(
@@ -232,8 +232,8 @@ def test_credentials_in_an_error_are_hidden():
     ],
 )
 def test_a_password_in_a_connection_string_or_a_printed_value_is_hidden(text):
-    assert "cr3t" not in without_credentials(text)
-    assert without_credentials("invalid token: expired") == "invalid token: expired"
+    assert "cr3t" not in mask_credentials(text)
+    assert mask_credentials("invalid token: expired") == "invalid token: expired"
 
 
 @pytest.mark.parametrize("call_id", ["a b", "$(true)`x`'\"", "--apply", "a\nb\u202e'!"])

@@ -15,7 +15,7 @@ from epochfence.text.input import (
     LINE_MAX_BYTES,
     LineInput,
     TextError,
-    lines_of,
+    iter_lines,
     read_file,
 )
 
@@ -99,17 +99,17 @@ SAVED = {
 @pytest.mark.parametrize("length", [1, 2, 3, 1000])
 def test_a_text_has_the_same_lines_however_it_was_saved_and_arrives(saved: bytes, length: int) -> None:
     pieces = [saved[start : start + length] for start in range(0, len(saved), length)]
-    found = [line for line in lines_of(pieces) if line is not None]
+    found = [line for line in iter_lines(pieces) if line is not None]
     assert [found[0].removeprefix(b"\xef\xbb\xbf"), *found[1:]] == LINES
 
 
 @pytest.mark.parametrize("text", [b"", b"\n", b"\r\n \n", b"\xef\xbb\xbf", b"\xff\xfe", "\n".encode("utf-16")])
 def test_a_text_with_nothing_in_it_has_no_line(text: bytes) -> None:
-    assert list(lines_of([text])) == []
+    assert list(iter_lines([text])) == []
 
 
 def test_invalid_utf_16_spoils_only_one_line() -> None:
-    first, second, third = lines_of(["a\n".encode("utf-16") + b"\x00\xd8" + "\nb".encode("utf-16-le"), b"\0"])
+    first, second, third = iter_lines(["a\n".encode("utf-16") + b"\x00\xd8" + "\nb".encode("utf-16-le"), b"\0"])
     assert (first, third) == (b"a", b"b\xff")
     with pytest.raises(UnicodeDecodeError):
         str(second, "utf-8")
@@ -117,7 +117,7 @@ def test_invalid_utf_16_spoils_only_one_line() -> None:
 
 def test_blank_lines_without_an_end_are_refused() -> None:
     with pytest.raises(TextError, match="blank"):
-        next(lines_of([b"\n" * (BLANK_LINES_MAX + 1)]))
+        next(iter_lines([b"\n" * (BLANK_LINES_MAX + 1)]))
 
 
 def test_a_pipe_that_does_not_block_is_waited_for(pipe: tuple[int, int]) -> None:

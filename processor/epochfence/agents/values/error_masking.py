@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from epochfence.agents.values.serialization import is_secret, pack_value
 from epochfence.clients.bodies import NoBodyError
-from epochfence.text.secret_masking import is_secret_name, without_credentials
+from epochfence.text.secret_masking import is_secret_name, mask_credentials
 
 _MASK = "***"
 _SAFE_HEADER = re.compile(r"content-type|retry-after|etag|status|.*rate-?limit.*|.*request-?id", re.IGNORECASE)
@@ -141,7 +141,7 @@ class Mask:
                 return text if masked == parsed else json.dumps(masked)
         if self.text_policy == "codes" and not _ERROR_CODE.fullmatch(text):
             return _MASK
-        text = self._mask_fragments(without_credentials(text))
+        text = self._mask_fragments(mask_credentials(text))
         if self.text_policy == "words":
             return re.sub(r"\S+", lambda word: word[0] if _ORDINARY_WORD.fullmatch(word[0]) else _MASK, text)
         return text

@@ -7,7 +7,7 @@ from epochfence.calls.advice.rules import ErrorSummary
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.protocol.conventions.remarks import sanitize_detail
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 
 
 def summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_messages: bool) -> ErrorSummary:
@@ -28,4 +28,4 @@ def summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_me
         message = safe_str(first)
     if not message and (response := classify(first).response) is not None:
         message = f"status {response.status}"
-    return ErrorSummary(type(first).__name__, sanitize_detail(without_credentials(mask(message))))
+    return ErrorSummary(type(first).__name__, sanitize_detail(mask_credentials(mask(message))))

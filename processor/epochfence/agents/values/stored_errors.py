@@ -33,7 +33,7 @@ from epochfence.clients.tool_errors.messages import (
 )
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 
 _OS_ERROR_FIELDS = ("errno", "strerror", "filename")
 _MAX_FIELD_BYTES = 16_384
@@ -74,8 +74,8 @@ def format_error_for_model(error: BaseException) -> str:
     if error.__cause__ is None or not is_raised_by_user(error):
         return format_refusal_reason(error)
     if classify(error).is_last_request_refused:
-        return f"{without_credentials(message)} ({format_refusal_reason(error.__cause__)})"
-    return without_credentials(message)
+        return f"{mask_credentials(message)} ({format_refusal_reason(error.__cause__)})"
+    return mask_credentials(message)
 
 
 def format_refusal(error: BaseException | None) -> str:

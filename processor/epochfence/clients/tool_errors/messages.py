@@ -13,7 +13,7 @@ from types import FrameType
 from epochfence.clients.tool_errors.authorship import find_user_frame
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.protocol.conventions.remarks import sanitize_detail
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 
 _WITHHELD_ATTR = "__withheld_from_the_log__"
 _UNLOGGED_VALUE_ATTR = "__raised_beside_an_unlogged_value__"
@@ -64,7 +64,7 @@ def format_log_detail(error: BaseException, *, include_message: bool) -> str:
     """Return the text stored next to the error's class name. `include_message` is the `error_messages` setting."""
     message = ""
     if include_message and not is_withheld(error):
-        message = without_credentials(safe_str(error))
+        message = mask_credentials(safe_str(error))
     return " ".join(filter(None, (vars(error).get(_ADVICE_ATTR), message)))
 
 
@@ -83,7 +83,7 @@ def format_refusal_reason(error: BaseException) -> str:
         with suppress(Exception):  # a streamed body that was not read
             if body := response.read_body():
                 reason = f"{response.label}: {body}"
-    return sanitize_detail(without_credentials(reason))
+    return sanitize_detail(mask_credentials(reason))
 
 
 def locate_error(error: BaseException) -> dict[str, str]:

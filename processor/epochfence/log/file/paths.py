@@ -14,7 +14,7 @@ from pathlib import Path
 
 from epochfence.errors import UsageError
 from epochfence.log.file.file_system_checks import unreachable_path_error
-from epochfence.text.input import at_home
+from epochfence.text.input import expand_home
 
 SCHEME = "file:"
 _PROC_FD_DIRECTORY = Path("/proc/self/fd")
@@ -41,7 +41,7 @@ def resolve_log_path(address: str) -> Path:
         raw_path = address.removeprefix(SCHEME).removeprefix("//")
     if not raw_path or "\0" in raw_path:
         raise UsageError(f"{address!r} names no file: write {SCHEME}agent.epochfence")
-    path = at_home(Path(raw_path))
+    path = expand_home(Path(raw_path))
     try:
         path = path.resolve()
         is_directory = path.is_dir()
@@ -56,7 +56,7 @@ def resolve_log_path(address: str) -> Path:
 
 def get_data_directory() -> Path:
     data_home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
-    return at_home(Path(data_home)) / "epochfence"
+    return expand_home(Path(data_home)) / "epochfence"
 
 
 def default_log_path() -> Path:

@@ -35,7 +35,7 @@ from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError,
 from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
-from epochfence.text.toml_text import key_lines
+from epochfence.text.toml_text import format_toml_lines
 
 _HANDSHAKE_TIMEOUT_S = 60.0
 """`npx` may have to install the server first."""
@@ -232,7 +232,7 @@ def _format_table(assessment: ToolAssessment, first_lines: list[str]) -> str:
             "",
             drafts.format_header(assessment.tool.name),
             *first_lines,
-            *key_lines(assessment.new_keys),
+            *format_toml_lines(assessment.new_keys),
             *assessment.comment_lines,
             "",
         ]
@@ -248,7 +248,7 @@ def apply_draft(path: Path, new_config: str, assessments: list[ToolAssessment]) 
     for assessment in _select_with_additions(assessments):
         has_undo = ToolConfig(**assessment.new_keys).has_undo
         keep_comment = not assessment.comment_lines and not has_undo
-        lines = [*key_lines(assessment.new_keys), *assessment.comment_lines]
+        lines = [*format_toml_lines(assessment.new_keys), *assessment.comment_lines]
         config_text = drafts.insert_into_table(
             config_text, assessment.tool.name, lines, keep_comment=keep_comment, has_undo=has_undo
         )

@@ -21,7 +21,7 @@ from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.json_paths import is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.files import replace_file
-from epochfence.text.toml_text import as_key, key_lines
+from epochfence.text.toml_text import format_toml_key, format_toml_lines
 
 ToolTable = dict[str, Any]
 """The contents of a `[tools.NAME]` table."""
@@ -55,7 +55,7 @@ def format_new_config(path: Path, command: list[str]) -> str:
 
 
 def format_header(name: str) -> str:
-    return f"[tools.{as_key(name)}]"
+    return f"[tools.{format_toml_key(name)}]"
 
 
 def format_timeout_lines(tool: ListedTool) -> list[str]:
@@ -69,7 +69,7 @@ def format_guess_comment(path: Path, tool: ListedTool, guess: UndoGuess | None) 
     if guess is None:
         return [_NO_UNDO_COMMENT]
     if guess.arguments is None:
-        hint = f"{as_key(guess.tool)} may undo it, but the server does not describe the answer of {as_key(tool.name)}"
+        hint = f"{format_toml_key(guess.tool)} may undo it, but the server does not describe the answer of {format_toml_key(tool.name)}"
         return [f"# {hint}.", _OBSERVE_COMMENT]
     needed_by_undo = [
         parse_path(source)[1]
@@ -81,7 +81,7 @@ def format_guess_comment(path: Path, tool: ListedTool, guess: UndoGuess | None) 
     return [
         _GUESS_COMMENT,
         "#   " + re.sub(r"[\x00-\x1f\x7f]", "?", command),
-        *(f"# {line}" for line in key_lines(guess.as_table())),
+        *(f"# {line}" for line in format_toml_lines(guess.as_table())),
     ]
 
 

@@ -15,7 +15,7 @@ from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.state_directory import get_generated_configs_directory
 from epochfence.system.files import replace_file
-from epochfence.text.toml_text import key_lines
+from epochfence.text.toml_text import format_toml_lines
 
 _LAUNCHER = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
 _FLAGS = ("-y", "--yes", "-m", "-i", "--rm")
@@ -29,8 +29,8 @@ def is_url(command: list[str]) -> bool:
 
 def format_server_table(name: str, command: list[str]) -> list[str]:
     if is_url(command):
-        return ["[server]", *key_lines({"name": name, "url": command[0]})]
-    return ["[server]", *key_lines({"name": name, "command": command})]
+        return ["[server]", *format_toml_lines({"name": name, "url": command[0]})]
+    return ["[server]", *format_toml_lines({"name": name, "command": command})]
 
 
 def write_default_config(command: list[str]) -> Path:

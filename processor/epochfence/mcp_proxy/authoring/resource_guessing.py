@@ -15,7 +15,7 @@ from epochfence.mcp_proxy.transport.tool_hints import (
     ListedTool,
     as_object,
     get_properties,
-    words_of,
+    split_singular_words,
 )
 
 _QUALIFIER_WORDS: Final = frozenset(
@@ -58,7 +58,11 @@ def _is_list_item_field(segments: tuple[str, ...], tool: ListedTool) -> bool:
 
 def find_identifier_paths(tool: ListedTool) -> list[str]:
     """Return the paths of required identifier parameters. Even without an undo, calls on one object need ordering."""
-    names = [name for name in tool.required if words_of(name) and words_of(name)[-1] in IDENTIFIER_PARAMETERS]
+    names = [
+        name
+        for name in tool.required
+        if split_singular_words(name) and split_singular_words(name)[-1] in IDENTIFIER_PARAMETERS
+    ]
     return [join_path("$.arguments", name) for name in names]
 
 
@@ -68,9 +72,13 @@ def find_shared_resources(tool: ListedTool, resources: Iterable[str]) -> list[st
     A parameter matches a path that ends in the same word. A word of the tool's name matches an equal literal.
     """
     paths = {resource for resource in resources if is_path(resource)}
-    last_words = {word for resource in paths if len(parse_path(resource)) == 2 for word in words_of(resource)[-1:]}
+    last_words = {
+        word for resource in paths if len(parse_path(resource)) == 2 for word in split_singular_words(resource)[-1:]
+    }
     matching_paths = [
-        join_path("$.arguments", name) for name in tool.parameters if last_words.intersection(words_of(name)[-1:])
+        join_path("$.arguments", name)
+        for name in tool.parameters
+        if last_words.intersection(split_singular_words(name)[-1:])
     ]
     return matching_paths + sorted(set(resources).intersection(tool.name_words))
 
@@ -89,7 +97,9 @@ def group_by_kind(tool: ListedTool, resources: list[str]) -> dict[str, str | lis
 
 def _guess_kind(path: str, tool: ListedTool) -> str:
     """Return "issue" for `issue_id`, and also for the `id` parameter of `close_issue`."""
-    words = [word for name in parse_path(path)[1:] for word in words_of(name) if word not in _QUALIFIER_WORDS]
+    words = [
+        word for name in parse_path(path)[1:] for word in split_singular_words(name) if word not in _QUALIFIER_WORDS
+    ]
     if not words or _FILE_WORDS.intersection(words):
         return "file"
     nouns = [word for word in words if word not in IDENTIFIER_PARAMETERS]

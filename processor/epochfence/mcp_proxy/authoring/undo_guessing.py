@@ -22,7 +22,7 @@ from epochfence.mcp_proxy.transport.tool_hints import (
     Schema,
     as_object,
     get_properties,
-    words_of,
+    split_singular_words,
 )
 
 _REMOVE_VERBS: Final = frozenset(["del", "delete", "remove", "unset"])
@@ -115,7 +115,7 @@ def find_expiry_name(tools: Mapping[str, ListedTool]) -> str | None:
     """Return a tool or parameter name, such as `ttl`, that suggests that the server's values can expire."""
     for tool in tools.values():
         for name in (tool.name, *tool.parameters):
-            if _EXPIRY_WORDS.intersection(words_of(name)):
+            if _EXPIRY_WORDS.intersection(split_singular_words(name)):
                 return name
     return None
 
@@ -232,10 +232,12 @@ def _find_new_name_argument(name: str, tool: ListedTool) -> str | None:
 
     For example, the `sheet` of `delete_sheet` is the `name` or `new_name` of `create_sheet`.
     """
-    name_parameters = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
+    name_parameters = [
+        parameter for parameter in tool.required if split_singular_words(parameter) in (["name"], ["new", "name"])
+    ]
     return (
         join_path("$.arguments", name_parameters[0])
-        if name_parameters and set(words_of(name)) - {"name"} <= set(tool.name_words)
+        if name_parameters and set(split_singular_words(name)) - {"name"} <= set(tool.name_words)
         else None
     )
 
@@ -255,17 +257,17 @@ def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
     ]
     fields.sort(key=lambda field: len(parse_path(field.path)))
     expects_list = schema.get("type") == "array"
-    parameter_words = set(words_of(name))
+    parameter_words = set(split_singular_words(name))
     is_subject_id = parameter_words <= {*tool.name_words, "id"}
     candidates = []
     for field in fields:
-        field_words = set(words_of(field.name))
+        field_words = set(split_singular_words(field.name))
         is_in_list = "[*]" in field.path
         if expects_list != (field.is_list or is_in_list):
             if expects_list and not is_in_list and field_words == {"id"} and is_subject_id:
                 candidates.append(_Candidate(_RESHAPED_SCORE, [field.path]))  # the undo takes several objects at once
             continue
-        words_with_parent = field_words | set(words_of(field.parent_name))
+        words_with_parent = field_words | set(split_singular_words(field.parent_name))
         if field_words == parameter_words:
             candidates.append(_Candidate(_SAME_NAME_SCORE, field.path))
         elif parameter_words == words_with_parent or (field.name.lower() == "id" and is_subject_id):
@@ -291,8 +293,8 @@ _RESHAPED_SCORE: Final = 1
 
 def _is_unrelated_field(field: "ResultField", parameter: str, tool: ListedTool) -> bool:
     """Whether the field belongs to a different object, such as `author.id` in the result of `create_comment`."""
-    parent_words = set(words_of(field.parent_name)) - _ENVELOPE_NAMES
-    return bool(parent_words) and parent_words.isdisjoint([*tool.name_words, *words_of(parameter)])
+    parent_words = set(split_singular_words(field.parent_name)) - _ENVELOPE_NAMES
+    return bool(parent_words) and parent_words.isdisjoint([*tool.name_words, *split_singular_words(parameter)])
 
 
 def _build_each_template(item_schema: Schema, list_field: "ResultField") -> dict[str, Any] | None:
@@ -304,7 +306,9 @@ def _build_each_template(item_schema: Schema, list_field: "ResultField") -> dict
     template: dict[str, str] = {}
     for name in fields:
         similar = [
-            field_name for field_name in list_field.item_fields if set(words_of(name)) <= set(words_of(field_name))
+            field_name
+            for field_name in list_field.item_fields
+            if set(split_singular_words(name)) <= set(split_singular_words(field_name))
         ]
         if not similar:
             return None

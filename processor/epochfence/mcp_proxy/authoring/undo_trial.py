@@ -47,7 +47,7 @@ from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool
 from epochfence.stories.probe_report import ProbeCheck
-from epochfence.text.toml_text import key_lines
+from epochfence.text.toml_text import format_toml_lines
 
 _MODE_PARAMETERS = ("action", "method", "mode", "op", "operation")
 """Parameters that select a tool's behavior, even if their schema has no `enum`."""
@@ -234,7 +234,7 @@ class UndoTrial:
         for sample in not_found.samples:
             values = sample | {"arguments": arguments}
             if not was_absent(self.config, values) and self._can_undo(values):
-                line = key_lines({"before_absent": not_found.pattern})[0]
+                line = format_toml_lines({"before_absent": not_found.pattern})[0]
                 raise WrongUndoError(
                     "the undo is WRONG for a thing that does not exist: it would store the server's notice as the "
                     f"value. The probe changed nothing. Add {line}"
@@ -498,7 +498,7 @@ class UndoTrial:
             elif source is not None:
                 # Correct it anyway, so that the cleanup restores the right value.
                 self._configured_keys["undo_arguments"] = template | {name: source}
-                line = key_lines({"undo_arguments": template | {name: source}})[0]
+                line = format_toml_lines({"undo_arguments": template | {name: source}})[0]
                 raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
             elif self.guess is not None and was_absent(self.config, values):
                 self._drop_learned_keys("undo", "undo_arguments")

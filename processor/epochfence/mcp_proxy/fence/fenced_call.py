@@ -29,7 +29,7 @@ from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.protocol.conventions.remarks import sanitize_detail
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 
 DECISION_TIMEOUT_S = 10
 """How long a client waits for the log's decision on a call whose tool has started."""
@@ -226,7 +226,7 @@ class ProxiedCall(ABC):
             return "it came too late"
         if self.response is not None:
             error = server_errors.get_error_text(ServerResponse(self.secrets.mask(self.response.message), b""))
-            return f"it failed ({sanitize_detail(without_credentials(error or ''))})"
+            return f"it failed ({sanitize_detail(mask_credentials(error or ''))})"
         if self.has_tool_finished:
             return "its server has ended"
         return "it did not answer in time"

@@ -13,8 +13,13 @@ from typing import Any
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, get_properties
-from epochfence.text.names import words_of
-from epochfence.text.secret_masking import is_secret_name, secret_in_item, secrets_in_command, secrets_in_text
+from epochfence.text.names import split_singular_words
+from epochfence.text.secret_masking import (
+    find_secret_in_item,
+    find_secrets_in_command,
+    find_secrets_in_text,
+    is_secret_name,
+)
 
 _MIN_SECRET_LENGTH = 4
 """Shorter secrets are masked only in their own argument, because they would match too much unrelated text."""
@@ -35,7 +40,9 @@ class SecretMasker:
         }
         self.arguments: dict[str, Any] = arguments | unlogged
         if tool.in_doubt == "finish" and not tool.calls and tool.unlogged != []:
-            self._register_secret(secrets_in_command(server.command or [server.url or ""]))  # an error may quote them
+            self._register_secret(
+                find_secrets_in_command(server.command or [server.url or ""])
+            )  # an error may quote them
             self.arguments = self._mask_likely_secrets(self.arguments, self._schema)
         self.arguments = self.mask(self.arguments)
 
@@ -86,23 +93,25 @@ class SecretMasker:
             if not name and len(items) == 2 and isinstance(items[0], str) and is_secret_name(items[0]):
                 # A name-value pair, such as ["API_KEY", "…"].
                 return [items[0], self._register_secret(value[1])]
-            is_command = not _COMMAND_KEYS.isdisjoint(words_of(name))
+            is_command = not _COMMAND_KEYS.isdisjoint(split_singular_words(name))
             return [self._mask_list_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
         if isinstance(value, str):
-            self._register_secret(secrets_in_text(value))
+            self._register_secret(find_secrets_in_text(value))
         return value
 
     def _mask_list_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
         """Mask the secret in lists such as `["--token", "…"]` or `["DB_PASS=…"]`."""
         if type(item) not in (str, int):
             return item
-        secret = secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
+        secret = find_secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
         return str(item).removesuffix(secret) + self._register_secret(secret) if secret else item
 
 
 def _get_effective_name(key: str, members: dict[str, Any]) -> str:
     """Return `key`, or the secret name that a sibling gives it, as in `{"name": "API_KEY", "value": "…"}`."""
-    if words_of(key)[-1:] != ["value"]:
+    if split_singular_words(key)[-1:] != ["value"]:
         return key
-    labels = [str(label) for sibling, label in members.items() if _LABEL_KEYS.intersection(words_of(sibling)[-1:])]
+    labels = [
+        str(label) for sibling, label in members.items() if _LABEL_KEYS.intersection(split_singular_words(sibling)[-1:])
+    ]
     return next(filter(is_secret_name, labels), key)

@@ -18,7 +18,7 @@ from epochfence.mcp_proxy.transport.token_owners import (
     has_authorization_header,
     parse_jwt_claims,
 )
-from epochfence.text.input import at_home
+from epochfence.text.input import expand_home
 
 with extra("mcp-http"):
     import httpx2
@@ -43,7 +43,7 @@ def resolve_login_target(target: str) -> ServerConfig:
             return ServerConfig(name="server", url=target)
         except ValueError:
             raise UsageError("the URL has no valid host and port: write it as https://mcp.example.com/mcp") from None
-    server = read_config(at_home(Path(target))).server
+    server = read_config(expand_home(Path(target))).server
     if server.url is None:
         raise UsageError(f"{target} starts its server with `command`: only a server with a `url` has a login")
     return server

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-from epochfence.text.names import words_as_written
-from epochfence.text.names import words_of as words_of
+from epochfence.text.names import split_singular_words as split_singular_words
+from epochfence.text.names import split_words
 
 Schema = Mapping[str, Any]
 
@@ -61,7 +61,7 @@ class ListedTool:
     @property
     def name_words(self) -> list[str]:
         """The words in the tool's name, singularized."""
-        return words_of(self.name)
+        return split_singular_words(self.name)
 
     @property
     def has_effect(self) -> bool:
@@ -77,7 +77,7 @@ class ListedTool:
         """Whether the tool is clearly read-only, so it needs no fence and `mcp probe` may call it freely."""
         if self.is_read_only is not None:
             return self.is_read_only
-        if _SIDE_EFFECT_MARKERS.intersection(words_as_written(self.name)):
+        if _SIDE_EFFECT_MARKERS.intersection(split_words(self.name)):
             return False
         read_verbs = _UNAMBIGUOUS_READ_VERBS.intersection(self.name_words[:1]) or {"get", "read"}.intersection(
             self.name_words[:2]
@@ -87,7 +87,7 @@ class ListedTool:
     @property
     def _has_write_verb(self) -> bool:
         """True for `search_and_replace` and `get_or_create`, and not for `list_updates`."""
-        return bool(_WRITE_VERBS.intersection(words_as_written(self.name)))
+        return bool(_WRITE_VERBS.intersection(split_words(self.name)))
 
     @property
     def subject(self) -> str | None:

@@ -28,7 +28,7 @@ from epochfence.testing.probing.invoking import Arguments, ToolInvoker
 from epochfence.testing.probing.sockets import patch_sockets
 from epochfence.testing.probing.states import format_difference, snapshot, truncate
 from epochfence.testing.probing.workers import call_detached
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 
 Value = TypeVar("Value")
 
@@ -100,7 +100,7 @@ class ProbeSession:
         self._arguments_by_call: dict[ProbedCall, Arguments] = {}
         self._keyed_calls: dict[str, ProbedCall] = {}
         self._seen_states: list[Any] = []
-        self._masks: list[Callable[[str], str]] = [without_credentials]
+        self._masks: list[Callable[[str], str]] = [mask_credentials]
         self._user_code_lock = asyncio.Lock()
         self._hang_error: ProbeStoppedError | None = None
 

@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.conventions.relations import Order
 from epochfence.protocol.conventions.remarks import EventReason, ReasonCode
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.text.secret_masking import without_credentials
+from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import CALL_ID, Log, call, compensation, result, timeout
 
 CHANCE = "0" * 32
@@ -79,7 +79,7 @@ def test_a_detail_is_one_printable_line_of_bounded_length():
     ],
 )
 def test_credentials_are_taken_out_of_an_error(text, shown):
-    assert without_credentials(text) == shown
+    assert mask_credentials(text) == shown
 
 
 # ---- closings and finishing -----------------------------------------------------------------------------------------
