@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from epochfence.logger import CONNECTION_FAILURES
+from epochfence.logger import CONNECTION_FAILURE_THROTTLE
 from tests.support.runner import warm_start
 
 pytest_plugins = ["tests.support.runner.rotation", "tests.support.runner.timing"]
@@ -58,7 +58,7 @@ def logs_as_in_a_new_process() -> None:
     if structlog := sys.modules.get("structlog"):
         structlog.reset_defaults()
     logging.getLogger("epochfence.librdkafka").setLevel(logging.NOTSET)
-    CONNECTION_FAILURES.reset()
+    CONNECTION_FAILURE_THROTTLE.reset()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -9,14 +9,14 @@ Exports are imported lazily. `epochfence.public.PUBLIC_API` lists the full publi
 from typing import TYPE_CHECKING
 
 from epochfence.compat.import_paths import install_legacy_import_hooks
-from epochfence.public import import_when_used
+from epochfence.public import make_lazy_exports
 
 if TYPE_CHECKING:
     from epochfence.agents import Fence, NotDone, fenced, is_refusal, this_call
     from epochfence.clients import connect
 else:
-    _NAMES = {"agents": "Fence NotDone fenced is_refusal this_call", "clients": "connect"}
-    __getattr__, __dir__ = import_when_used(__name__, _NAMES)
+    _EXPORTS_BY_MODULE = {"agents": "Fence NotDone fenced is_refusal this_call", "clients": "connect"}
+    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = ["Fence", "NotDone", "connect", "fenced", "is_refusal", "this_call"]
 __version__ = "0.7.0.dev0"

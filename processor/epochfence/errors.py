@@ -23,10 +23,10 @@ class PortableError(Exception):
         return _put_together, (type(self), self.args, self.__dict__)
 
 
-def _put_together(kind: type[Exception], args: tuple[object, ...], found: dict[str, object]) -> Exception:
+def _put_together(cls: type[Exception], args: tuple[object, ...], attributes: dict[str, object]) -> Exception:
     """Rebuild a pickled exception. Existing pickles refer to this function by name."""
-    error = kind.__new__(kind, *args)
-    error.__dict__.update(found)
+    error = cls.__new__(cls, *args)
+    error.__dict__.update(attributes)
     return error
 
 
@@ -83,7 +83,7 @@ class StoreError(EpochfenceError):
 
 
 @contextmanager
-def starting_a_thread() -> Iterator[None]:
+def translate_thread_start_error() -> Iterator[None]:
     """Convert a failure to start a thread into ClusterError, since a retry may succeed."""
     try:
         yield
@@ -93,7 +93,7 @@ def starting_a_thread() -> Iterator[None]:
         raise ClusterError(f"the system gives this process no more threads: {error}") from None
 
 
-def install_command(extra_name: str) -> str:
+def format_install_command(extra_name: str) -> str:
     """Return the pip command that installs an extra's dependencies.
 
     It lists them directly, because epochfence is on no package index and may come from a directory, a wheel or git.
@@ -105,9 +105,11 @@ def install_command(extra_name: str) -> str:
     except PackageNotFoundError:
         requirements = []
     marker = f"extra == '{extra_name}'"
-    wanted = [f"'{package.strip()}'" for package, _, when in requirements if marker in when.replace('"', "'")]
-    if wanted:
-        return f"pip install {' '.join(wanted)}"
+    packages = [
+        f"'{package.strip()}'" for package, _, condition in requirements if marker in condition.replace('"', "'")
+    ]
+    if packages:
+        return f"pip install {' '.join(packages)}"
     return f"pip install '.[{extra_name}]' in a checkout of epochfence"
 
 
@@ -123,35 +125,35 @@ def extra(name: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        message = f"{error.name} is not installed: this needs the extra `{name}`: {install_command(name)}"
+        message = f"{error.name} is not installed: this needs the extra `{name}`: {format_install_command(name)}"
         raise ModuleNotFoundError(message, name=error.name) from None
 
 
-_HALF_OF_A_CHARACTER = re.compile(r"[\ud800-\udfff]")
-_SHOWN = 60
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
+_MAX_REPR_CHARS = 60
 
 
-def must_be(*kinds: type, **given: object) -> None:
+def require_type(*types: type, **values_by_name: object) -> None:
     """Raise UsageError unless each value has one of the types. Example: `require_type(str, call_id=call_id)`."""
-    for name, value in given.items():
-        if not isinstance(value, kinds):
-            asked = " or ".join(f"{'an' if kind.__name__[0] in 'aeiou' else 'a'} {kind.__name__}" for kind in kinds)
-            _refuse_value(name, value, asked)
+    for name, value in values_by_name.items():
+        if not isinstance(value, types):
+            expected = " or ".join(f"{'an' if cls.__name__[0] in 'aeiou' else 'a'} {cls.__name__}" for cls in types)
+            _raise_wrong_type(name, value, expected)
 
 
-def must_be_text(**given: object) -> None:
+def require_text(**values_by_name: object) -> None:
     """Raise UsageError unless each value is a str without surrogates, which the log cannot store as UTF-8."""
-    for name, value in given.items():
+    for name, value in values_by_name.items():
         if not isinstance(value, str):
-            _refuse_value(name, value, "a str")
-        elif not value.isascii() and _HALF_OF_A_CHARACTER.search(value):
+            _raise_wrong_type(name, value, "a str")
+        elif not value.isascii() and _SURROGATE.search(value):
             raise UsageError(f"{name} is not valid Unicode")
 
 
-def must_be_function(function: object, name: str = "function") -> None:
+def require_callable(function: object, name: str = "function") -> None:
     if not callable(function):
-        _refuse_value(name, function, "a function")
+        _raise_wrong_type(name, function, "a function")
 
 
-def _refuse_value(name: str, value: object, asked: str) -> None:
-    raise UsageError(f"{name} is {value!r:.{_SHOWN}}: it must be {asked}")
+def _raise_wrong_type(name: str, value: object, expected: str) -> None:
+    raise UsageError(f"{name} is {value!r:.{_MAX_REPR_CHARS}}: it must be {expected}")

@@ -22,25 +22,25 @@ from epochfence.text.printable import printable
 if TYPE_CHECKING:
     from types import ModuleType
 
-REPEAT_AFTER_S = 30.0
+THROTTLE_INTERVAL_S = 30.0
 
-_later: list[Callable[[], None]] = []
+_deferred_setup: list[Callable[[], None]] = []
 """Callbacks from `configure_logs_lazily`, run when structlog is first loaded."""
 
 
 @cache
-def _structlog() -> "ModuleType":
+def _load_structlog() -> "ModuleType":
     """Import structlog on demand. It accounts for half of the startup time, and most runs log nothing."""
     import structlog
 
-    while _later:
-        _later.pop()()
+    while _deferred_setup:
+        _deferred_setup.pop()()
     return structlog
 
 
 def _is_configured() -> bool:
     """Return whether structlog is configured, avoiding a slow import that would block the event loop."""
-    return bool(_later or "structlog" in sys.modules) and _structlog().is_configured()
+    return bool(_deferred_setup or "structlog" in sys.modules) and _load_structlog().is_configured()
 
 
 def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
@@ -49,10 +49,10 @@ def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
     level = logging.ERROR if method == "exception" else logging.getLevelNamesMapping()[method.upper()]
     if logger.isEnabledFor(level):
         fields = {"event": event} | values | ({"exception": traceback.format_exc()} if method == "exception" else {})
-        logger.log(level, " ".join(starmap(_field, fields.items())), stacklevel=3)
+        logger.log(level, " ".join(starmap(_format_logfmt_field, fields.items())), stacklevel=3)
 
 
-def _field(key: str, value: object) -> str:
+def _format_logfmt_field(key: str, value: object) -> str:
     if value is True:
         return key
     text = ""
@@ -63,7 +63,7 @@ def _field(key: str, value: object) -> str:
     return f"{key}={text}".replace("\n", "\\n")
 
 
-class Log:
+class Logger:
     """A structlog-style logger that chooses between structlog and `logging` on every call."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -72,22 +72,22 @@ class Log:
 
         def write_line(event: str, **values: Any) -> Any:
             event = printable(event)
-            values = {key: _printable(value) for key, value in values.items()}
+            values = {key: _escape_value(value) for key, value in values.items()}
             if _is_configured():
-                return getattr(_structlog().get_logger(), name)(event, **values)
+                return getattr(_load_structlog().get_logger(), name)(event, **values)
             return _write_to_logging(name, event, values)
 
         return write_line
 
 
-def _printable(value: Any) -> Any:
+def _escape_value(value: Any) -> Any:
     """Escape strings and exceptions. Other values are left to the renderer, which prints their repr()."""
     if isinstance(value, str | BaseException):
         return printable(str(value))
     return value
 
 
-class PrintableLines(logging.Filter):
+class EscapingFilter(logging.Filter):
     """Escapes non-printable characters in the records of third-party loggers, such as librdkafka's."""
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -104,24 +104,24 @@ class Throttle:
 
     def reset(self) -> None:
         """Allow the next message immediately."""
-        self._passed_s = -math.inf
+        self._last_logged_s = -math.inf
 
-    def admit(self) -> bool:
+    def allow(self) -> bool:
         """Return whether a message may be logged now, and if so start a new interval."""
-        if time.monotonic() - self._passed_s < REPEAT_AFTER_S:
+        if time.monotonic() - self._last_logged_s < THROTTLE_INTERVAL_S:
             return False
-        self._passed_s = time.monotonic()
+        self._last_logged_s = time.monotonic()
         return True
 
 
-CONNECTION_FAILURES = Throttle()
+CONNECTION_FAILURE_THROTTLE = Throttle()
 
 
 def _demote_repeated_failure(record: logging.LogRecord) -> bool:
     """Demote all but one connection failure per interval to DEBUG, as every librdkafka client logs every failure."""
     if not record.getMessage().startswith(("FAIL ", "REQTMOUT ")):
         return True
-    if record.levelno >= logging.WARNING and CONNECTION_FAILURES.admit():
+    if record.levelno >= logging.WARNING and CONNECTION_FAILURE_THROTTLE.allow():
         return True
     record.levelno = logging.DEBUG
     record.levelname = "DEBUG"
@@ -132,11 +132,11 @@ logging.getLogger("epochfence.librdkafka").addFilter(_demote_repeated_failure)
 
 
 WARNING = logging.WARNING
-_SHOWN_LIBRDKAFKA = logging.ERROR
+_LIBRDKAFKA_LOG_LEVEL = logging.ERROR
 """librdkafka reports each failed connection as an error. The processor logs the important ones itself."""
 
 
-class _StandardError:
+class _StderrProxy:
     """Writes to whatever `sys.stderr` currently is, and ignores errors if it was closed."""
 
     def write(self, text: str) -> None:
@@ -148,9 +148,9 @@ class _StandardError:
             sys.stderr.flush()
 
 
-def configure_logs(level: int = logging.INFO, to: Any = None) -> None:
+def configure_logs(level: int = logging.INFO, stream: Any = None) -> None:
     """Log JSON lines to `stream` (default: stderr), and restrict librdkafka's logging to errors."""
-    structlog = _structlog()
+    structlog = _load_structlog()
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
@@ -160,15 +160,15 @@ def configure_logs(level: int = logging.INFO, to: Any = None) -> None:
             structlog.processors.JSONRenderer(),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(cast(TextIO, _StandardError()) if to is None else to),
+        logger_factory=structlog.PrintLoggerFactory(cast(TextIO, _StderrProxy()) if stream is None else stream),
         cache_logger_on_first_use=True,
     )
-    logging.getLogger("epochfence.librdkafka").setLevel(_SHOWN_LIBRDKAFKA)
+    logging.getLogger("epochfence.librdkafka").setLevel(_LIBRDKAFKA_LOG_LEVEL)
 
 
-def configure_logs_later(level: int, to: Any) -> None:
+def configure_logs_lazily(level: int, stream: Any) -> None:
     """Defer `configure_logs` until the first message, so that a silent run never imports structlog."""
     if "structlog" in sys.modules:
-        configure_logs(level, to)
+        configure_logs(level, stream)
     else:
-        _later.append(partial(configure_logs, level, to))
+        _deferred_setup.append(partial(configure_logs, level, stream))

@@ -83,18 +83,20 @@ PUBLIC_API = {
 """Each module's public names, separated by whitespace. Class members are public unless they start with `_`."""
 
 
-def import_when_used(package: str, names: Mapping[str, str]) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
+def make_lazy_exports(
+    package: str, exports_by_module: Mapping[str, str]
+) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
     """Return a module-level `__getattr__` and `__dir__` (PEP 562) that import a package's exports on first use.
 
     `exports_by_module` maps submodules to space-separated names. Any other attribute is tried as a submodule.
     """
-    homes = {name: module for module, some in names.items() for name in some.split()}
+    module_by_name = {name: module for module, exports in exports_by_module.items() for name in exports.split()}
 
-    def find(name: str) -> object:
-        if name in homes:
-            found: object = getattr(import_module(f"{package}.{homes[name]}"), name)
-            setattr(sys.modules[package], name, found)
-            return found
+    def module_getattr(name: str) -> object:
+        if name in module_by_name:
+            value: object = getattr(import_module(f"{package}.{module_by_name[name]}"), name)
+            setattr(sys.modules[package], name, value)
+            return value
         if name.isidentifier() and not name.startswith("_"):
             try:
                 return import_module(f"{package}.{name}")
@@ -103,8 +105,8 @@ def import_when_used(package: str, names: Mapping[str, str]) -> tuple[Callable[[
                     raise
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-    def listed() -> list[str]:
-        own = vars(sys.modules[package])
-        return sorted({*own, *own["__all__"]})
+    def module_dir() -> list[str]:
+        namespace = vars(sys.modules[package])
+        return sorted({*namespace, *namespace["__all__"]})
 
-    return find, listed
+    return module_getattr, module_dir

@@ -22,15 +22,15 @@ from pydantic_settings import (
 )
 
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
 
-log = Log()
+log = Logger()
 
 SETTINGS_FILE = Path("epochfence.toml")
-_PREFIX = "EPOCHFENCE_"
-_NO_SETTINGS = re.compile(
+_ENV_PREFIX = "EPOCHFENCE_"
+_NON_SETTING_VARIABLES = re.compile(
     # Paths of the settings file and the local broker, and variables for containers, builds and tests.
     r"CONFIG|BROKER_DIR|KAFKA_IMAGE|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)"
     r"|JAVA21_HOME|MCP_TOKEN|WEBHOOK|CONSOLE_TOKEN"
@@ -38,12 +38,12 @@ _NO_SETTINGS = re.compile(
     r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
 )
 """Known `EPOCHFENCE_*` variables that are not settings, and so cause no warning."""
-_PATHS = re.compile(r".*\.(location|keytab)")
+_PATH_PROPERTIES = re.compile(r".*\.(location|keytab)")
 """librdkafka properties whose values are file paths."""
-_ADDRESS = r"^$|^([^\s:\[\]/@]+|\[[0-9a-fA-F:.]+\]):[0-9]{1,5}$"
+_ADDRESS_PATTERN = r"^$|^([^\s:\[\]/@]+|\[[0-9a-fA-F:.]+\]):[0-9]{1,5}$"
 
 
-_PLACES = ("bootstrap_servers", "log")
+_LOG_LOCATION_SETTINGS = ("bootstrap_servers", "log")
 """Mutually exclusive: the event log is either on Kafka or in a file."""
 
 
@@ -52,7 +52,7 @@ class Settings(BaseSettings):
 
     # Compose passes an unset variable as an empty one. Windows leaves white space at the end of lines.
     model_config = SettingsConfigDict(
-        env_prefix=_PREFIX, env_ignore_empty=True, extra="forbid", str_strip_whitespace=True
+        env_prefix=_ENV_PREFIX, env_ignore_empty=True, extra="forbid", str_strip_whitespace=True
     )
 
     bootstrap_servers: str | None = None
@@ -85,7 +85,7 @@ class Settings(BaseSettings):
     """Do not start on a new log whose events look like a mirrored copy. Turn it off only for hand-written events."""
     store_directory: Path | None = None
     """On-disk state store for closed calls that do not fit in memory. Needs the `store` extra."""
-    metrics_address: str = Field(default="127.0.0.1:9464", pattern=_ADDRESS)
+    metrics_address: str = Field(default="127.0.0.1:9464", pattern=_ADDRESS_PATTERN)
     """`host:port` of /metrics, /ready and /live. Worker K uses the port + K, port 0 is any free port. Empty: off."""
     error_messages: bool = True
     """Store the messages of tool and undo errors in the log. False: only the exception class."""
@@ -108,21 +108,21 @@ class Settings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         # Empty variables are normally ignored, but an empty metrics address turns the endpoint off.
-        variable = _variable("metrics_address")
+        variable = _find_env_variable("metrics_address")
         is_empty = variable is not None and not os.environ[variable]
-        nowhere = InitSettingsSource(settings_cls, {"metrics_address": ""} if is_empty else {})
-        file = InitSettingsSource(settings_cls, _in_file())
-        given = (
-            {name for name in _PLACES if init_settings().get(name) is not None},
-            {name for name in _PLACES if os.environ.get(_variable(name) or "")},
-            {name for name in _PLACES if file().get(name)},
+        metrics_override = InitSettingsSource(settings_cls, {"metrics_address": ""} if is_empty else {})
+        file_settings = InitSettingsSource(settings_cls, _read_settings_file())
+        locations_by_source = (
+            {name for name in _LOG_LOCATION_SETTINGS if init_settings().get(name) is not None},
+            {name for name in _LOG_LOCATION_SETTINGS if os.environ.get(_find_env_variable(name) or "")},
+            {name for name in _LOG_LOCATION_SETTINGS if file_settings().get(name)},
         )
-        place = InitSettingsSource(settings_cls, _other_place(given))
-        return init_settings, place, nowhere, env_settings, file
+        location_override = InitSettingsSource(settings_cls, _unset_other_log_location(locations_by_source))
+        return init_settings, location_override, metrics_override, env_settings, file_settings
 
     @field_validator("*", mode="before")
     @classmethod
-    def _as_it_was_meant(cls, value: Any, info: ValidationInfo) -> Any:
+    def _normalize_value(cls, value: Any, info: ValidationInfo) -> Any:
         """Strip quotes left by `docker run --env-file`, and reject booleans that pydantic would coerce to int."""
         if isinstance(value, str) and len(value.strip()) > 1 and value.strip()[0] == value.strip()[-1] in "\"'":
             return value.strip()[1:-1]
@@ -130,7 +130,7 @@ class Settings(BaseSettings):
             raise PydanticCustomError("int_type", "Input should be a valid integer, not a boolean")
         return value
 
-    @field_validator("store_directory", "schema_registry_url", "token_provider", *_PLACES, mode="before")
+    @field_validator("store_directory", "schema_registry_url", "token_provider", *_LOG_LOCATION_SETTINGS, mode="before")
     @classmethod
     def _empty_is_unset(cls, value: Any) -> Any:
         if value == "":
@@ -139,7 +139,7 @@ class Settings(BaseSettings):
 
     @field_validator("skip_topic_settings", mode="before")
     @classmethod
-    def _with_commas(cls, value: Any) -> list[str]:
+    def _split_comma_list(cls, value: Any) -> list[str]:
         """Accept a comma-separated string. The field's type includes `str` so that pydantic does not require JSON."""
         if isinstance(value, list | tuple):
             return list(map(str, value))
@@ -147,48 +147,48 @@ class Settings(BaseSettings):
 
     @field_validator("store_directory")
     @classmethod
-    def _in_the_home_directory(cls, value: Path | None) -> Path | None:
+    def _expand_home(cls, value: Path | None) -> Path | None:
         if value is None:
             return None
         return expand_home(value)
 
     @field_validator("kafka", mode="before")
     @classmethod
-    def _of_librdkafka(cls, value: Any) -> Any:
+    def _normalize_kafka_properties(cls, value: Any) -> Any:
         """Flatten the tables that TOML creates for dotted keys like `security.protocol`, and expand `~`."""
         if not isinstance(value, Mapping):
             return value
-        properties = dict(_flat(value))
+        properties = dict(_flatten(value))
         return {
-            name: str(expand_home(Path(text))) if isinstance(text, str) and _PATHS.fullmatch(name) else text
+            name: str(expand_home(Path(text))) if isinstance(text, str) and _PATH_PROPERTIES.fullmatch(name) else text
             for name, text in properties.items()
         }
 
 
-def _other_place(given: Iterable[set[str]]) -> dict[str, None]:
+def _unset_other_log_location(locations_by_source: Iterable[set[str]]) -> dict[str, None]:
     """Return an override that clears whichever of `bootstrap_servers` and `log` was not chosen.
 
     The sources are in order of precedence, and the first to set either one chooses. Raise UsageError if it sets both.
     """
-    for named in given:
-        if len(named) > 1:
+    for names in locations_by_source:
+        if len(names) > 1:
             raise UsageError("bootstrap_servers names a cluster and log a file: give one of them")
-        if named:
-            return dict.fromkeys(set(_PLACES) - named)
+        if names:
+            return dict.fromkeys(set(_LOG_LOCATION_SETTINGS) - names)
     return {}
 
 
-def _flat(table: Mapping[str, Any], within: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in table.items():
         if isinstance(value, Mapping) and value:
-            yield from _flat(value, f"{within}{name}.")
+            yield from _flatten(value, f"{prefix}{name}.")
         else:
-            yield within + name, value
+            yield prefix + name, value
 
 
-def _in_file() -> dict[str, Any]:
+def _read_settings_file() -> dict[str, Any]:
     """Parse the settings file. It may be missing, unless `EPOCHFENCE_CONFIG` names it."""
-    path = _settings_file()
+    path = _get_settings_path()
     if not os.environ.get(CONFIG_VARIABLE) and not os.path.lexists(path):
         return {}
     try:
@@ -199,13 +199,13 @@ def _in_file() -> dict[str, Any]:
         raise UsageError(f"cannot read {path}: {error}") from None
 
 
-def _settings_file() -> Path:
+def _get_settings_path() -> Path:
     return expand_home(Path(os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE))
 
 
-def _variable(setting: str) -> str | None:
+def _find_env_variable(setting: str) -> str | None:
     """Return the name of the setting's environment variable, matched case-insensitively, or None if it is unset."""
-    return next((name for name in os.environ if name.lower() == f"{_PREFIX}{setting}".lower()), None)
+    return next((name for name in os.environ if name.lower() == f"{_ENV_PREFIX}{setting}".lower()), None)
 
 
 def load_settings(**options: Any) -> Settings:
@@ -222,45 +222,49 @@ def load_settings(**options: Any) -> Settings:
         assert settings.topic_prefix == "bookings."
     """
     for name in os.environ:
-        if name.upper().startswith(_PREFIX):
-            _warn_if_no_setting(name)
-    given = {name: value for name, value in options.items() if value is not None}
+        if name.upper().startswith(_ENV_PREFIX):
+            _warn_if_unknown_variable(name)
+    overrides = {name: value for name, value in options.items() if value is not None}
     try:
-        return Settings(**given)
+        return Settings(**overrides)
     except ValidationError as error:
-        raise UsageError(_what_is_wrong(error, given)) from None
+        raise UsageError(_format_validation_error(error, overrides)) from None
     except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
-        raise UsageError(f"{_variable('kafka')} cannot be read: it must be a JSON object, as {example}") from None
+        raise UsageError(
+            f"{_find_env_variable('kafka')} cannot be read: it must be a JSON object, as {example}"
+        ) from None
 
 
 @cache  # logged once for each process
-def _warn_if_no_setting(variable: str) -> None:
-    name = variable[len(_PREFIX) :]
-    if name.lower() not in Settings.model_fields and not _NO_SETTINGS.fullmatch(name.upper()):
-        log.warning(f"{variable} is ignored: {_no_setting(name.lower())}")
+def _warn_if_unknown_variable(variable: str) -> None:
+    name = variable[len(_ENV_PREFIX) :]
+    if name.lower() not in Settings.model_fields and not _NON_SETTING_VARIABLES.fullmatch(name.upper()):
+        log.warning(f"{variable} is ignored: {_format_unknown_setting(name.lower())}")
 
 
-def _what_is_wrong(error: ValidationError, given: dict[str, Any]) -> str:
-    said = []
-    misfits = []
-    for each in error.errors():
-        name = ".".join(map(str, each["loc"]))
-        if each["type"] == "extra_forbidden":
-            said.append(f"{_settings_file()}: {_no_setting(name)}")
+def _format_validation_error(error: ValidationError, overrides: dict[str, Any]) -> str:
+    unknown_messages = []
+    invalid_messages = []
+    for detail in error.errors():
+        name = ".".join(map(str, detail["loc"]))
+        if detail["type"] == "extra_forbidden":
+            unknown_messages.append(f"{_get_settings_path()}: {_format_unknown_setting(name)}")
         else:
-            misfits.append(f"{name}{_where(str(each['loc'][0]), given)}: {each['msg']}")
-    return "; ".join([*said, *(["a setting does not fit: " + "; ".join(misfits)] if misfits else [])])
+            invalid_messages.append(f"{name}{_format_source(str(detail['loc'][0]), overrides)}: {detail['msg']}")
+    return "; ".join(
+        [*unknown_messages, *(["a setting does not fit: " + "; ".join(invalid_messages)] if invalid_messages else [])]
+    )
 
 
-def _where(setting: str, given: dict[str, Any]) -> str:
+def _format_source(setting: str, overrides: dict[str, Any]) -> str:
     """Return " in <variable or file>" for an error message, or "" for an explicit option."""
-    if setting in given:
+    if setting in overrides:
         return ""
-    variable = _variable(setting)
-    return f" in {variable if variable is not None and os.environ[variable] else _settings_file()}"
+    variable = _find_env_variable(setting)
+    return f" in {variable if variable is not None and os.environ[variable] else _get_settings_path()}"
 
 
-def _no_setting(name: str) -> str:
-    alike = get_close_matches(name, Settings.model_fields, n=1)
-    return f"there is no setting `{name}`" + "".join(f"; did you mean `{other}`?" for other in alike)
+def _format_unknown_setting(name: str) -> str:
+    suggestions = get_close_matches(name, Settings.model_fields, n=1)
+    return f"there is no setting `{name}`" + "".join(f"; did you mean `{suggestion}`?" for suggestion in suggestions)

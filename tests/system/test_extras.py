@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from epochfence.errors import install_command
+from epochfence.errors import format_install_command
 
 OF_AN_EXTRA = {
     "epochfence.agents.fastmcp": ("fastmcp", "fastmcp"),
@@ -48,14 +48,14 @@ def raised_without(package: str, statement: str) -> str:
 @pytest.mark.parametrize("module", OF_AN_EXTRA)
 def test_a_module_names_the_extra_that_it_needs(module: str) -> None:
     package, extra = OF_AN_EXTRA[module]
-    said = f"ModuleNotFoundError: {package} is not installed: this needs the extra `{extra}`: {install_command(extra)}"
+    said = f"ModuleNotFoundError: {package} is not installed: this needs the extra `{extra}`: {format_install_command(extra)}"
     assert raised_without(package, f"import {module}") == said
 
 
 @pytest.mark.parametrize("name", ["FenceGuard", "FencedOffError", "SqlJournal"])
 def test_names_that_need_a_database_are_there_beside_the_others(name: str) -> None:
     statement = f"from epochfence.clients import {name}"
-    assert raised_without("sqlalchemy", statement).endswith(install_command("sql"))
+    assert raised_without("sqlalchemy", statement).endswith(format_install_command("sql"))
     subprocess.run([sys.executable, "-c", statement], check=True)
 
 
@@ -64,9 +64,11 @@ def test_a_name_that_there_is_not() -> None:
 
 
 def test_the_command_for_an_extra_names_its_packages() -> None:
-    assert re.fullmatch(r"pip install 'aiokafka\[lz4\][<>=,.\d]+' 'faust-streaming>=[.\d]+'", install_command("faust"))
+    assert re.fullmatch(
+        r"pip install 'aiokafka\[lz4\][<>=,.\d]+' 'faust-streaming>=[.\d]+'", format_install_command("faust")
+    )
 
 
 def test_without_metadata_the_command_installs_from_a_checkout(monkeypatch) -> None:
     monkeypatch.setattr(sys, "path", [])
-    assert install_command("sql") == "pip install '.[sql]' in a checkout of epochfence"
+    assert format_install_command("sql") == "pip install '.[sql]' in a checkout of epochfence"

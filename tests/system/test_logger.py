@@ -7,7 +7,7 @@ import sys
 import pytest
 import structlog
 
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from tests.support.processes.verbs import environment
 
 WARN = """
@@ -43,7 +43,7 @@ def test_a_warning_does_not_stop_the_event_loop_to_import_structlog() -> None:
 
 def test_a_line_without_structlog_has_its_format(caplog: pytest.LogCaptureFixture) -> None:
     values = {"a": True, "b": False, "c": None, "d": 'a "b" \\', "e": "x=1", "f": "\\", "g": [1, 2], "h": ""}
-    Log().warning("an event", **values)
+    Logger().warning("an event", **values)
     assert caplog.messages == [structlog.processors.LogfmtRenderer()(None, "", {"event": "an event"} | values)]
 
 

@@ -64,7 +64,7 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
             monkeypatch.setenv(name, "10000")
     for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS"):
         monkeypatch.delenv(f"EPOCHFENCE_{name}", raising=False)
-    settings._warn_if_no_setting.cache_clear()
+    settings._warn_if_unknown_variable.cache_clear()
     load_settings()
     assert caplog.messages == []
 

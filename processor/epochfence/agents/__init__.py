@@ -10,7 +10,7 @@ The framework adapters are the submodules `langchain`, `pydantic_ai`, `openai_ag
 
 from typing import TYPE_CHECKING
 
-from epochfence.public import import_when_used
+from epochfence.public import make_lazy_exports
 
 if TYPE_CHECKING:
     from epochfence.agents.decorator import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
@@ -35,7 +35,7 @@ else:
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
-    __getattr__, __dir__ = import_when_used(__name__, _EXPORTS_BY_MODULE)
+    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = [
     "AnswerNotStoredError",

@@ -31,14 +31,14 @@ from epochfence.clients.tool_errors.authorship import register_calling_package
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
-from epochfence.errors import UsageError, must_be, must_be_function
-from epochfence.logger import Log
+from epochfence.errors import UsageError, require_callable, require_type
+from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["find_fenced_tool", "is_refusal", "this_call"]
 
-log = Log()
+log = Logger()
 
 Function = TypeVar("Function")
 """A function, or a framework's tool object."""
@@ -229,7 +229,7 @@ def _parse_former_names(was: Any) -> tuple[str, ...]:
 
 
 def _to_ms(option: str, seconds: float) -> int:
-    must_be(int, float, **{option: seconds})
+    require_type(int, float, **{option: seconds})
     if not math.isfinite(seconds) or seconds < 0:
         raise UsageError(f"{option} is {seconds}: it must be a number of seconds from 0")
     return int(seconds * 1000)
@@ -237,13 +237,13 @@ def _to_ms(option: str, seconds: float) -> int:
 
 def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name: str | None) -> None:
     if name is not None:
-        must_be(str, name=name)
+        require_type(str, name=name)
     if callbacks["before"] is not None and callbacks["resource"] is None:
         raise UsageError("before= needs resource=: another call could change the state before this one starts")
     for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
-        must_be_function(function, option)
+        require_callable(function, option)
         unwrapped = function.func if isinstance(function, partial) else function
         unwrapped = inspect.unwrap(unwrapped if inspect.isroutine(unwrapped) else type(unwrapped).__call__)
         if inspect.isgeneratorfunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):

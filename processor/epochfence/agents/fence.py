@@ -59,8 +59,8 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.compat.agents.whole_runs import LegacyRunMixin
-from epochfence.errors import EpochfenceError, UsageError, must_be
-from epochfence.logger import Log
+from epochfence.errors import EpochfenceError, UsageError, require_type
+from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
-log = Log()
+log = Logger()
 
 ConnectionArgument: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
 JournalArgument: TypeAlias = "Journal | str | os.PathLike[str] | None"
@@ -296,8 +296,8 @@ class Fence(LegacyRunMixin):
         """
         if covers_reader is not None and not isinstance(covers_reader, bool):
             raise UsageError(f"covers_reader is {covers_reader!r:.60}: it must be True or False")
-        must_be(str, name=name)
-        must_be(int, float, timeout=timeout)
+        require_type(str, name=name)
+        require_type(int, float, timeout=timeout)
         self._bridge.require_same_process()
         return TransactionBlock(self, self._bridge, name, int(timeout * 1000), covers_reader)
 
@@ -590,7 +590,7 @@ async def _hold_open(
 
 def _validate_close_timeout(seconds: float | None) -> None:
     if seconds is not None:
-        must_be(int, float, close_timeout=seconds)
+        require_type(int, float, close_timeout=seconds)
         if not 0 <= seconds < math.inf:
             raise UsageError(f"close_timeout is {seconds}: it must be a number of seconds from 0, or None")
 

@@ -35,7 +35,7 @@ from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls import TakenBack
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import run_in_owner_thread
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import UsageError, require_type
 
 __all__ = ["ToolLoop"]
 
@@ -112,7 +112,7 @@ class ToolLoop:
         exclusive: bool = False,
         validate: bool | None = None,
     ) -> None:
-        must_be(str, conversation=conversation)
+        require_type(str, conversation=conversation)
         if not conversation:
             raise UsageError("the id of the conversation is empty")
         if not isinstance(messages, list):

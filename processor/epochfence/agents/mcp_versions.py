@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from epochfence.errors import extra, install_command
+from epochfence.errors import extra, format_install_command
 
 with extra("mcp"):
     from mcp import types
@@ -20,7 +20,9 @@ def require_version(package: str, installed: str, *, minimum: tuple[int, int]) -
     """Raise ImportError if `package` is too old, suggesting the extra of the same name."""
     if tuple(map(int, re.findall(r"\d+", installed))) < minimum:
         problem = f"{package} {installed} is too old for the fence"
-        raise ImportError(f"{problem}: this needs the extra `{package}`: {install_command(package)}", name=package)
+        raise ImportError(
+            f"{problem}: this needs the extra `{package}`: {format_install_command(package)}", name=package
+        )
 
 
 _MCP_VERSION = version("mcp")

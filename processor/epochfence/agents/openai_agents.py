@@ -53,15 +53,15 @@ from epochfence.calls import exclusive_runs
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
 from epochfence.calls.turn_order import TurnId
-from epochfence.errors import UsageError, extra, must_be
-from epochfence.logger import Log
+from epochfence.errors import UsageError, extra, require_type
+from epochfence.logger import Logger
 
 with extra("openai-agents"):
     from agents import Agent, AgentHooks, FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
     from agents.run import CallModelData, ModelInputData
     from agents.tool_context import ToolContext
 
-log = Log()
+log = Logger()
 
 _UNSUPPORTED_OPTIONS = {
     "timeout": "@fenced(timeout=…) has the deadline",
@@ -286,7 +286,7 @@ def fenced_run(
     - `exclusive`: fail with SupersededError once a newer exclusive run or a rollback with `after_turn` starts. The
       RunConfig identifies the run, so create a new one each time.
     """
-    must_be(str, conversation=conversation)
+    require_type(str, conversation=conversation)
     if not conversation:
         raise UsageError("the id of the conversation is empty")
     if options.setdefault("group_id", conversation) != conversation:

@@ -40,9 +40,9 @@ from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationE
 from epochfence.compat.agents.placement import RetainedHistory
 from epochfence.compat.agents.rewinding import fetch_end_bookmark
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 Restore = Literal["calls", "notes", "nothing"]
 """How to show missing calls to the model: as its own tool calls, as a text notice, or not at all."""

@@ -26,10 +26,10 @@ from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.wire.call_uuid import HasUuid
 
-log = Log()
+log = Logger()
 
 
 class _Unset:

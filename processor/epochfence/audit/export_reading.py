@@ -28,13 +28,13 @@ from epochfence.log.file.paths import default_log_path, to_file_address
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.topics import SCHEMAS
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 
-log = Log()
+log = Logger()
 
 _SEGMENT_DIGITS = 6
 WITHOUT_BODIES_SUFFIX = "-without-bodies"

@@ -19,12 +19,12 @@ from epochfence.calls.open_calls import compute_target, hash_target
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import to_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.system.bulkhead import ThreadSlot
 
-log = Log()
+log = Logger()
 
 
 class OverloadedError(BusyError):

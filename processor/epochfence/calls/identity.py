@@ -20,13 +20,13 @@ from epochfence.calls.call_log import CallLog, CallState, has_no_effect
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import NewestRun
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
-log = Log()
+log = Logger()
 
 KEY_RETENTION_MS = 400 * 24 * 3600 * 1000
 """How long a key's run number is retained, so that the key does not fall back to an old idempotency key."""

@@ -13,11 +13,11 @@ from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, Run
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
-log = Log()
+log = Logger()
 
 
 class InnerCallsStandError(EpochfenceError):

@@ -16,9 +16,9 @@ from epochfence.calls.call_log import CallLog, CallState, has_no_effect
 from epochfence.calls.identity import Identity, Key
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 
 class KeyConflict(NamedTuple):

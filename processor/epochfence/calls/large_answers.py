@@ -7,9 +7,9 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _SMALL_RESULT_BYTES = 1_000
 """Results up to this size are sent without fetching the log's limit."""

@@ -16,10 +16,10 @@ from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout_at
 
-log = Log()
+log = Logger()
 
 _MAX_POLL_DELAY_S = 1.0
 

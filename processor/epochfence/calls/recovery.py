@@ -43,7 +43,7 @@ from epochfence.compat.calls.older_replicas import LegacyReplicaMonitor
 from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.remarks import ReasonCode
@@ -54,7 +54,7 @@ from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict
 from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout
 
-log = Log()
+log = Logger()
 
 OVERDUE_GRACE_MS = 2_000
 """How long after a deadline the call's own process has to act before other replicas do."""

@@ -48,8 +48,8 @@ from epochfence.clients.outcomes import Committed, Compensating, Escalated, outc
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.planner_call import RunningTools
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be
-from epochfence.logger import Log
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_type
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.tries import attempts_ledger
@@ -57,7 +57,7 @@ from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
 
-log = Log()
+log = Logger()
 
 WAIT_TIMEOUT_MS = 120_000
 _CANCEL_RETRY_DELAY_S = 1.0
@@ -427,7 +427,7 @@ class Calls:
 
         `asking` lists the calls whose tools request this undo. A tool that undoes its own nested call keeps its result.
         """
-        must_be(str, call_id=call_id)
+        require_type(str, call_id=call_id)
         return await self._services.rollback.undo(call_id, wait=wait, requester_ids=set(asking))
 
     async def rollback(
@@ -437,7 +437,7 @@ class Calls:
 
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
-        must_be(str, conversation=conversation)
+        require_type(str, conversation=conversation)
         entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
@@ -450,7 +450,7 @@ class Calls:
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """Return this agent's calls in a conversation, oldest first."""
-        must_be(str, conversation=conversation)
+        require_type(str, conversation=conversation)
         return await conversations.fetch_calls(self.log, self._services.agent, conversation)
 
     async def unseen(

@@ -33,12 +33,12 @@ from epochfence.clients.function_runner import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import ClusterError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
 
-log = Log()
+log = Logger()
 
 
 @dataclass(eq=False)

@@ -13,11 +13,11 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.errors import ClusterError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, KeyUse
 
-log = Log()
+log = Logger()
 
 RETENTION_MS = 30 * 24 * 3600 * 1000
 UNDO_REFUSAL_REASON = "an expired call had the same key and UUID, and the undo could remove its effect"

@@ -22,7 +22,7 @@ from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.choice import format_log_options
 from epochfence.log.file.paths import is_file_address
-from epochfence.logger import configure_logs, configure_logs_later
+from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
 from epochfence.stories.sentences import matches_tool_name, shell_quote
@@ -118,7 +118,7 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     if is_file_address(address):
-        configure_logs_later(logging.INFO, None)
+        configure_logs_lazily(logging.INFO, None)
     else:
         # librdkafka emits its own log messages, so setup cannot be deferred.
         configure_logs()

@@ -16,7 +16,7 @@ from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.console.first_page import LogFollower
 from epochfence.console.pages import PageRenderer
 from epochfence.engine.process.supervisor import StopFlag
-from epochfence.errors import UsageError, install_command
+from epochfence.errors import UsageError, format_install_command
 
 _ADDRESS_PATTERN = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})")
 """Matches `host:port`, `[ipv6]:port` or `port`. The groups are host, IPv6 address and port."""
@@ -49,7 +49,7 @@ def console(
     try:
         from epochfence.console.server import Console
     except ModuleNotFoundError as error:
-        raise UsageError(f"the console needs {error.name}: {install_command('console')}") from None
+        raise UsageError(f"the console needs {error.name}: {format_install_command('console')}") from None
     set_write_error_policy(WriteErrorPolicy.IGNORE)
     address = _ADDRESS_PATTERN.fullmatch(listen.strip())
     if address is None or int(address[3]) > 65_535:

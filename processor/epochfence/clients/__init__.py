@@ -16,7 +16,7 @@ Names are imported lazily. FenceGuard, FencedOffError and SqlJournal require the
 from typing import TYPE_CHECKING
 
 from epochfence.errors import require_posix
-from epochfence.public import import_when_used
+from epochfence.public import make_lazy_exports
 
 require_posix()
 
@@ -112,4 +112,4 @@ _NAMES = {
 }
 
 if not TYPE_CHECKING:
-    __getattr__, __dir__ = import_when_used(__name__, _NAMES)
+    __getattr__, __dir__ = make_lazy_exports(__name__, _NAMES)

@@ -24,9 +24,9 @@ from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import EpochfenceError, must_be_function
+from epochfence.errors import EpochfenceError, require_callable
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories import Story
@@ -34,7 +34,7 @@ from epochfence.stories.commands import format_command
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff_delays
 
-log = Log()
+log = Logger()
 
 AttentionFunction = Callable[[Story], object]
 """A coroutine function, or a plain function, which runs in a thread."""
@@ -77,8 +77,8 @@ def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunct
         with Fence.start([], on_attention=with_all_clear(open_ticket, close_ticket)):
             pass
     """
-    must_be_function(on_attention, "on_attention")
-    must_be_function(on_all_clear, "on_all_clear")
+    require_callable(on_attention, "on_attention")
+    require_callable(on_all_clear, "on_all_clear")
     return _WithAllClear(on_attention, on_all_clear)
 
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
-from epochfence.errors import UsageError, must_be_function
+from epochfence.errors import UsageError, require_callable
 from epochfence.system.annotations import get_raw_annotations
 from epochfence.wire.jsonl import canonical_json
 
@@ -21,7 +21,7 @@ from epochfence.wire.jsonl import canonical_json
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
     """Raise UsageError if a function is not callable or declares an unserializable return type."""
     for tool, function in functions_by_tool.items():
-        must_be_function(function, f"the function of {tool}")
+        require_callable(function, f"the function of {tool}")
         require_serializable_return(function, f"the function of {tool}")
 
 

@@ -24,7 +24,7 @@ import re
 import time
 from urllib.parse import quote
 
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import UsageError, require_type
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.wire.routing import key_of
 
@@ -52,9 +52,9 @@ def for_step(scope: str, step: int | str, tool_call_id: str, ordinal: int = 0) -
 
     Raises UsageError if a part is empty or has the wrong type.
     """
-    must_be(str, scope=scope, tool_call_id=tool_call_id)
-    must_be(int, str, step=step)
-    must_be(int, ordinal=ordinal)
+    require_type(str, scope=scope, tool_call_id=tool_call_id)
+    require_type(int, str, step=step)
+    require_type(int, ordinal=ordinal)
     return _join_parts("step", scope, str(step), tool_call_id, str(ordinal))
 
 
@@ -67,9 +67,9 @@ def for_business_key(kind: str, *key: str) -> str:
     """
     if not key:
         raise UsageError("a business key needs its kind and at least one more part")
-    must_be(str, kind=kind)
+    require_type(str, kind=kind)
     for part in key:
-        must_be(str, key=part)
+        require_type(str, key=part)
     return _join_parts("key", kind, *key)
 
 

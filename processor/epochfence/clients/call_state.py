@@ -36,7 +36,7 @@ from epochfence.clients.outcomes import (
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
 from epochfence.protocol.conventions.remarks import parse_event_reason
@@ -49,7 +49,7 @@ from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outco
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.bounded_dict import BoundedDict
 
-log = Log()
+log = Logger()
 
 _HINT_BY_REASON = {
     Reason.MALFORMED: "a value is out of range or missing",

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 from epochfence.errors import AccessError, ClusterError
-from epochfence.logger import Log, Throttle
+from epochfence.logger import Logger, Throttle
 from epochfence.system.backoff import backoff_delays
 
-log = Log()
+log = Logger()
 _permission_warning_throttle = Throttle()
 
 Result = TypeVar("Result")
@@ -32,6 +32,6 @@ async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
         try:
             return await action()
         except (ClusterError, AccessError) as error:
-            if isinstance(error, AccessError) and _permission_warning_throttle.admit():
+            if isinstance(error, AccessError) and _permission_warning_throttle.allow():
                 log.warning("waiting for a right", why=str(error))
             await asyncio.sleep(next(delays_s))

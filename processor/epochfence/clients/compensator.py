@@ -35,10 +35,10 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
-from epochfence.errors import PortableError, UsageError, must_be, must_be_function
+from epochfence.errors import PortableError, UsageError, require_callable, require_type
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
@@ -50,7 +50,7 @@ from epochfence.system.threads import callback_threads, run_in_thread
 from epochfence.text.secret_masking import mask_credentials
 from epochfence.wire.call_uuid import HasUuid
 
-log = Log()
+log = Logger()
 
 JOURNAL_RETENTION_MS = 30 * 24 * 3600 * 1000
 """How long completed undos stay in the journal. If a call is still unsettled then, its undo may run again."""
@@ -178,9 +178,9 @@ class Compensator(DispatchLoop):
         if isinstance(handlers, Mapping):
             validate_tool_functions(handlers)
         else:
-            must_be_function(handlers, "handlers")
+            require_callable(handlers, "handlers")
         if on_attention is not None:
-            must_be_function(on_attention, "on_attention")
+            require_callable(on_attention, "on_attention")
         if not 0 <= retry_first_ms <= retry_max_ms:
             raise UsageError("retry_first_ms must be 0 or more, and retry_max_ms must not be smaller")
         super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
@@ -214,7 +214,7 @@ class Compensator(DispatchLoop):
 
     def register(self, tool: str, function: CompensationFunction) -> None:
         """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
-        must_be(str, tool=tool)
+        require_type(str, tool=tool)
         validate_tool_functions({tool: function})
         self._registered[tool] = function
         owner_loop = get_owner_loop(self._connection)

@@ -36,15 +36,15 @@ from epochfence.clients.journal.grouped import BatchWriter as BatchWriter
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import AccessError, ClusterError, LogError, UsageError, must_be_text
+from epochfence.errors import AccessError, ClusterError, LogError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.time_slices import map_chunks
 
-log = Log()
+log = Logger()
 
 GRACE_MS = 30_000
 SAVE_INTERVAL_S = 1.0
@@ -76,7 +76,7 @@ class DispatchLoop(ABC):
     ) -> None:
         if not name:
             raise UsageError("the name must not be empty: the journal finds earlier starts by it")
-        must_be_text(name=name)
+        require_text(name=name)
         self.name = name
         self._connection = connection
         self._outage = get_outage_tracker(connection)

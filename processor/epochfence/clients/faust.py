@@ -47,7 +47,7 @@ from epochfence.log.kafka.options import CONNECT_TIMEOUT_MS, REQUEST_TIMEOUT_MS
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import lost_decisions_error
 from epochfence.log.topics import DECISIONS, topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.settings import Settings, load_settings
 from epochfence.system.threads import run_in_thread
@@ -63,7 +63,7 @@ with extra("faust"):
     from faust.transport.drivers import aiokafka as driver
     from faust.types import EventT, FutureMessage, Message, ProcessingGuarantee
 
-log = Log()
+log = Logger()
 
 Value = TypeVar("Value")
 Sent = TypeVar("Sent", ToolCall, Timeout, Result, Compensation)

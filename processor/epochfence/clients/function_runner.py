@@ -26,7 +26,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import format_log_detail, format_refusal_reason, is_withheld, locate_error
 from epochfence.errors import ClusterError, MisplacedError, PortableError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.remarks import ERROR_PREFIX
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.system.abandoned_tasks import raise_if_abandoned
@@ -35,7 +35,7 @@ from epochfence.system.django_connections import close_connections_broken_by
 from epochfence.system.threads import NESTING_DEPTH, ThreadRunner, UserCodeRunner, callback_threads
 from epochfence.wire.call_uuid import HasUuid
 
-log = Log()
+log = Logger()
 
 _tool_threads = UserCodeRunner("epochfence-tool")
 

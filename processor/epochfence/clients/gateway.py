@@ -29,14 +29,14 @@ from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEf
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
 from epochfence.system.threads import run_in_thread
 
-log = Log()
+log = Logger()
 
 JOURNAL_RETENTION_MS = 24 * 3600 * 1000
 """How long settled starts stay in the journal. This bounds how far another gateway of the runner may lag."""

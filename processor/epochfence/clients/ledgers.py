@@ -15,7 +15,7 @@ from typing import NamedTuple
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import UnansweredError, new_id, submit_event
-from epochfence.errors import LogError, UsageError, must_be, must_be_text
+from epochfence.errors import LogError, UsageError, require_text, require_type
 from epochfence.log.archive_marks import is_archive_mark
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -72,7 +72,7 @@ class EntryTooLargeError(TooLargeError):
 
 def to_stored_name(name: str) -> str:
     """Validate a ledger name and return its stored form. A long name is truncated and suffixed with its hash."""
-    must_be(str, name=name)
+    require_type(str, name=name)
     try:
         encoded = name.encode()
     except UnicodeEncodeError:
@@ -94,7 +94,7 @@ class Ledgers:
     """
 
     def __init__(self, connection: Connection, source: str, *, answer_timeout_ms: int = 10_000) -> None:
-        must_be_text(source=source)
+        require_text(source=source)
         self._connection = connection
         self._source = source
         self._decision_timeout_ms = answer_timeout_ms
@@ -111,7 +111,7 @@ class Ledgers:
         A retry with the same `event_id` is deduplicated as long as its entry is the newest. After that, only `expect`
         prevents a duplicate.
         """
-        must_be(bytes, body=body)
+        require_type(bytes, body=body)
         if expect is not None and (type(expect) is not int or not 0 <= expect < 10**18):
             raise UsageError(f"expect is {expect!r}: it must be a whole number from 0")
         try:

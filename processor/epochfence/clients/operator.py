@@ -22,7 +22,7 @@ from epochfence.clients.closing_lookup import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
-from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be_text
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
 from epochfence.protocol.conventions.remarks import MAX_DETAIL_CHARS, ReasonCode
@@ -104,7 +104,7 @@ class Operator:
     """
 
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
-        must_be_text(name=name)
+        require_text(name=name)
         self._connection = connection
         self._name = name
         self._decision_timeout_ms = answer_timeout_ms

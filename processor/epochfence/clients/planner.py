@@ -38,7 +38,7 @@ from epochfence.clients.planner_call import (
     wait_for_decision,
 )
 from epochfence.clients.round_trip import build_state_query, new_id
-from epochfence.errors import ClusterError, UsageError, must_be, must_be_function, must_be_text
+from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import (
     MAX_MAX_EPOCHS,
     MAX_TIMEOUT_MS,
@@ -168,7 +168,7 @@ class Planner:
     ) -> None:
         if name == GATEWAY or not name:
             raise UsageError(f"a planner's name may not be {name!r}: that is the runner of the gateways")
-        must_be_text(name=name)
+        require_text(name=name)
         self.name = name
         self._connection = connection
         self._terms = terms
@@ -242,7 +242,7 @@ class Planner:
 
         If the call was replayed, its live epoch is cancelled.
         """
-        must_be(str, call_id=call_id)
+        require_type(str, call_id=call_id)
         state = await self._cancel_epoch(call_id, 1, None)
         while isinstance(state, Permit):
             state = await self._cancel_epoch(call_id, state.epoch, state.incarnation)
@@ -339,7 +339,7 @@ class Planner:
 
         Raises UsageError if the function's return type cannot be serialized.
         """
-        must_be_function(function)
+        require_callable(function)
         name = tool or _get_function_name(function)
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: give the name of the tool with tool=…")
@@ -393,7 +393,7 @@ class Planner:
             return await history.submit(event, self._decision_timeout_ms)
 
     def _build_state_query(self, call_id: str) -> Timeout:
-        must_be(str, call_id=call_id)
+        require_type(str, call_id=call_id)
         return build_state_query(call_id, self.name, self._connection.now_ms())
 
     async def _submit_result(
@@ -418,13 +418,13 @@ class Planner:
         terms = terms or self._terms
         if call_id is None:
             call_id = mint()
-        must_be(str, call_id=call_id)
-        must_be_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
-        must_be(Terms, terms=terms)
+        require_type(str, call_id=call_id)
+        require_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
+        require_type(Terms, terms=terms)
         if labels:
-            must_be(Mapping, labels=labels)
+            require_type(Mapping, labels=labels)
             for name, value in labels.items():
-                must_be_text(**{"a label's name": name, "a label's value": value})
+                require_text(**{"a label's name": name, "a label's value": value})
         _validate_call_options(tool, timeout_ms, runner, idempotency_key, terms)
         return ToolCall(
             event_id=new_id(),

@@ -38,7 +38,7 @@ from epochfence.clients.round_trip import build_state_query, cancel_and_wait, ne
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
@@ -48,7 +48,7 @@ from epochfence.system.asyncio_compat import timeout, timeout_at
 from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 from epochfence.system.threads import NESTING_DEPTH
 
-log = Log()
+log = Logger()
 
 
 def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:

@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any, TypeVar
 
 from epochfence.errors import UsageError, extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.backoff import backoff_delay
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, event
     from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 
-log = Log()
+log = Logger()
 
 Value = TypeVar("Value")
 

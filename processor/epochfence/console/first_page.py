@@ -17,11 +17,11 @@ from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.console.charts import choose_interval_ms
 from epochfence.console.groups import EscalatedGroup, group_escalated, merge_other_problems
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.stories import State, Story
 from epochfence.system.clock import wall_clock_ms
 
-log = Log()
+log = Logger()
 
 _POLL_INTERVAL_S = 1.0
 _RECOUNT_DELAY_FACTOR = 10

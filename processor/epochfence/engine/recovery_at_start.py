@@ -33,7 +33,7 @@ from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.partition import Partition, TableChanges
@@ -45,7 +45,7 @@ from epochfence.wire.codec import EventDecoder, OutputDecoder
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.schemas import INPUT_TOPICS
 
-log = Log()
+log = Logger()
 
 _T = TypeVar("_T")
 

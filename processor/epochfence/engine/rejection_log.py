@@ -6,10 +6,10 @@ The first rejection of a kind (reason, topic and sender) is logged immediately, 
 import time
 from collections.abc import Callable, Mapping
 
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.stories.rejections import RejectionKind, count_rejections
 
-log = Log()
+log = Logger()
 
 INTERVAL_S = 60.0
 

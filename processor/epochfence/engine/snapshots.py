@@ -16,14 +16,14 @@ from typing import NamedTuple
 from epochfence.log.interface import Bounds, PartitionHistory, TimedHistory
 from epochfence.log.sealed_range import SealedRange
 from epochfence.log.snapshots import find_newest_snapshot
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.snapshot import SnapshotEntry, UnfinishedIndex, to_snapshot_mark
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.snapshots import encode_snapshot
 
-log = Log()
+log = Logger()
 
 SNAPSHOT_INTERVAL = 1_000
 """Decisions between two snapshots. Each KiB written counts as one more decision."""

@@ -17,13 +17,13 @@ from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
-log = Log()
+log = Logger()
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called periodically with (topic, offsets read, total offsets)."""

@@ -5,11 +5,11 @@ from functools import cache
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.paths import default_log_path, is_file_address, resolve_log_path, to_file_address
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.stories.sentences import shell_quote
 
-log = Log()
+log = Logger()
 
 _METADATA_TIMEOUT_S = 5.0
 SET_CLUSTER_HINT = (

@@ -11,12 +11,12 @@ from typing import NamedTuple
 from epochfence.errors import LogError
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
-log = Log()
+log = Logger()
 
 _MAX_BUFFERED_BYTES = 64 << 20
 

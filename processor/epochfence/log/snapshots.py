@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, RecordWithSnapshot
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import Seal
 from epochfence.protocol.snapshot import Snapshot
@@ -19,7 +19,7 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.snapshots import decode_snapshot
 
-log = Log()
+log = Logger()
 
 _SEARCH_DISTANCES = (2_100, 3_200, 4_800, 7_200, 11_000, 16_000, 32_000, 64_000, 128_000)
 """How many offsets back from the end each search step reads.

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log, configure_logs
+from epochfence.logger import Logger, configure_logs
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.authoring.observed import record_observation
 from epochfence.mcp_proxy.config import Config, read_config
@@ -41,7 +41,7 @@ from epochfence.system.threads import run_in_thread
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 
-log = Log()
+log = Logger()
 
 IDLE_TIMEOUT_S = 60.0
 _DRAIN_TIMEOUT_S = 5.0

@@ -7,11 +7,11 @@ them all.
 import re
 from functools import lru_cache
 
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.cpu_limit import TooSlowError as TooSlowError
 from epochfence.system.cpu_limit import cpu_limit
 
-log = Log()
+log = Logger()
 
 _MATCH_CPU_LIMIT_S = 0.2
 _BACKTRACKING_SAMPLES = (

@@ -41,7 +41,7 @@ from epochfence.log.kafka.archive_location import archive_location_key
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, sender_config
 from epochfence.log.topics import SCHEMAS
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.operations.archive_folder import (
     ArchiveResult,
     ProgressCallback,
@@ -61,7 +61,7 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
-log = Log()
+log = Logger()
 
 _TABLE_TIMEOUT_S = 30.0
 """How long to wait for the processor to decide the archiver's events and write the epoch table."""

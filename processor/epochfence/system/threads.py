@@ -12,7 +12,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import ParamSpec, TypeVar
 
-from epochfence.errors import starting_a_thread
+from epochfence.errors import translate_thread_start_error
 from epochfence.system.django_connections import close_old_connections
 from epochfence.system.thread_pool import ThreadPool
 
@@ -39,7 +39,7 @@ class ThreadRunner:
 
     def start(self, function: Callable[[], Value]) -> "asyncio.Future[Value]":
         """Run the function with the current context variables. Raise ClusterError if no thread can be started."""
-        with starting_a_thread():
+        with translate_thread_start_error():
             return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, function)
 
 

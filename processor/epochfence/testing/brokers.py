@@ -19,7 +19,7 @@ from epochfence.broker import LocalBroker, pinned_image
 from epochfence.broker.configuration import build_container_environment
 from epochfence.broker.local import free_port
 from epochfence.broker.readiness import wait_until_ready
-from epochfence.errors import install_command
+from epochfence.errors import format_install_command
 
 CLUSTER_KIND_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
 NO_SKIPS_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
@@ -89,7 +89,7 @@ def run_container_broker() -> Iterator[Cluster]:
     try:
         from testcontainers.core.container import DockerContainer
     except ModuleNotFoundError:
-        skip_or_fail(f"testcontainers is not installed: {install_command('testing')}")
+        skip_or_fail(f"testcontainers is not installed: {format_install_command('testing')}")
 
     # Imported dynamically, because type checkers mistake this repository's docker/ directory for the package.
     engine_error: type[Exception] = import_module("docker.errors").DockerException

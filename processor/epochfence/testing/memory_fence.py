@@ -20,7 +20,7 @@ from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.returned_work import await_fully
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import UsageError, require_type
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
@@ -157,7 +157,7 @@ def _build_time_overrides(timeout: float | None, settle: float | None) -> dict[s
     overrides: dict[str, Any] = {}
     for option, seconds in {"timeout": timeout, "settle": settle}.items():
         if seconds is not None:
-            must_be(int, float, **{option: seconds})
+            require_type(int, float, **{option: seconds})
             overrides[f"{option}_ms"] = int(seconds * 1000)
     return overrides
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import UsageError, require_type
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
@@ -194,7 +194,7 @@ class Trace:
     def _with_event(self, event_type: str, call_id: str | None, fields: dict[str, Any]) -> "Trace":
         if call_id is None:
             call_id = self._find_last_call_id()
-        must_be(str, call_id=call_id)
+        require_type(str, call_id=call_id)
         event = {"type": event_type, "call_id": call_id, **fields}
         # Unserializable values become [], which is invalid for every field. The parser below then raises an error that
         # names the field.

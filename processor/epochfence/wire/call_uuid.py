@@ -5,7 +5,7 @@ Backends store these UUIDs, so the namespace and the derivation must never chang
 
 from uuid import UUID, uuid5
 
-from epochfence.errors import must_be
+from epochfence.errors import require_type
 
 NAMESPACE = UUID("7c1f0b5e-3a64-4d29-9e57-b2d8a41c6f03")
 
@@ -29,5 +29,5 @@ class HasUuid:
 
     def uuid_for(self, request: str) -> str:
         """Return a separate key for an additional request of the call or its undo, such as `uuid_for("refund")`."""
-        must_be(str, request=request)
+        require_type(str, request=request)
         return str(uuid5(UUID(self.uuid), request))

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from epochfence.errors import ClusterError, UsageError, install_command
+from epochfence.errors import ClusterError, UsageError, format_install_command
 from epochfence.system.backoff import backoff_delays
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -140,7 +140,9 @@ def _open_client(parts: list[SplitResult], timeout_ms: int) -> "SchemaRegistryCl
     try:
         from confluent_kafka.schema_registry import SchemaRegistryClient
     except ImportError:
-        raise UsageError(f"a schema registry needs the extra `registry`: {install_command('registry')}") from None
+        raise UsageError(
+            f"a schema registry needs the extra `registry`: {format_install_command('registry')}"
+        ) from None
     options: dict[str, object] = {
         "url": ",".join(_without_credentials(part) for part in parts),
         # Without a timeout, a hung registry would block the partition forever.

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
-from epochfence.errors import UsageError, must_be
+from epochfence.errors import UsageError, require_type
 
 if TYPE_CHECKING:
     from mypy_extensions import i64  # a machine integer in compiled code
@@ -68,7 +68,7 @@ def key_of(call_id: object) -> bytes:
     """Return the Kafka key for a call id. Raises UsageError unless it is a string encodable as UTF-8."""
     # The parameter is typed `object` because mypyc would raise TypeError before this check.
     if type(call_id) is not str:
-        must_be(str, call_id=call_id)
+        require_type(str, call_id=call_id)
     try:
         return cast(str, call_id).encode("utf-8")
     except UnicodeEncodeError:

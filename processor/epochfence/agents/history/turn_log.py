@@ -23,11 +23,11 @@ from epochfence.calls.conversations import Seen
 from epochfence.calls.turn_order import DECLARED, TURN_ID
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.agents.text_receipts import TextReceipts
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, TurnMark
 
-log = Log()
+log = Logger()
 
 
 class TurnLog:

@@ -19,11 +19,11 @@ from epochfence.agents.history.rules import ContentReader, Item, Message, Messag
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, hash_turn_id, validate_turn_id
 from epochfence.compat.agents.text_turns import TextTurn, build_text_turn
-from epochfence.errors import UsageError, must_be
-from epochfence.logger import Log
+from epochfence.errors import UsageError, require_type
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import TurnMark
 
-log = Log()
+log = Logger()
 
 
 @cache
@@ -44,7 +44,7 @@ def _warn_unused_exclusive() -> None:
 
 def create_exclusive_run(*, exclusive: bool) -> ExclusiveRun | None:
     """Return a new ExclusiveRun if requested. Raises UsageError if `exclusive` is not a bool."""
-    must_be(bool, exclusive=exclusive)
+    require_type(bool, exclusive=exclusive)
     return ExclusiveRun() if exclusive else None
 
 

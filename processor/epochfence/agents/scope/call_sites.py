@@ -30,7 +30,7 @@ from epochfence.calls.identity import StepSlots
 from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
-from epochfence.errors import UsageError, must_be_function
+from epochfence.errors import UsageError, require_callable
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -346,7 +346,7 @@ def carry(function: Function) -> Function:
             list(pool.map(carry(ship), ["box 1", "box 2"]))
         assert len(shipped) == 2
     """
-    must_be_function(function, "the argument of carry")
+    require_callable(function, "the argument of carry")
     current_site = get_current_site()
     if current_site is None:
         raise UsageError("carry() was called outside of any step, transaction or fenced tool, and has nothing to carry")

@@ -21,10 +21,10 @@ from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.event_loops import find_running_loop
 
-log = Log()
+log = Logger()
 
 _MAX_LISTED_CALLS = 10
 

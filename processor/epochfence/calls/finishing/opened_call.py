@@ -19,7 +19,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id, submit_event
 from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
@@ -31,7 +31,7 @@ from epochfence.protocol.vocabulary import Outcome, Reason
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff_delay
 
-log = Log()
+log = Logger()
 
 _INITIAL_BACKOFF_MS = 100
 _MAX_BACKOFF_MS = 5_000

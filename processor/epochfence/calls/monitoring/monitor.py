@@ -17,11 +17,11 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.decisions import Decision
 
-log = Log()
+log = Logger()
 
 _MAX_LOGGED_IDS = 10
 

@@ -28,8 +28,8 @@ from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Compensating
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import LogError, UsageError, must_be
-from epochfence.logger import Log
+from epochfence.errors import LogError, UsageError, require_type
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     UNDO_KEEP_MS,
@@ -44,7 +44,7 @@ from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
-log = Log()
+log = Logger()
 
 _ROLLBACK_EPOCH_MS = 3_600_000
 _RENEWAL_INTERVAL_S = 24 * 3600
@@ -177,7 +177,7 @@ class Rollbacks:
         self, conversation: str, after: str | None, after_entry: int = 0, requester_ids: Iterable[str] = ()
     ) -> RollbackRange:
         """Select all calls, or those after a given call or entry. Raises UnknownConversationError."""
-        must_be(str, conversation=conversation)
+        require_type(str, conversation=conversation)
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
         entries = await ledger.read_records(head)
@@ -201,7 +201,7 @@ class Rollbacks:
 
         Return None if `turn` is None and the agent has no entries, as when a chat's first message never arrived.
         """
-        must_be(str, conversation=conversation)
+        require_type(str, conversation=conversation)
         last_kept_turn = None if turn is None else hash_turn_id(conversation, validate_turn_id("after_turn", turn))
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")

@@ -26,13 +26,13 @@ from epochfence.clients.cluster_retries import retry, retry_delays_s
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import ClusterError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
 from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.system.asyncio_compat import timeout
 
-log = Log()
+log = Logger()
 
 AsyncCallback = Callable[[], Awaitable[None]]
 StageFunction = Callable[[AsyncCallback], Awaitable[None]]

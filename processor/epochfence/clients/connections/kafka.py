@@ -49,7 +49,7 @@ from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.recent_records import RecentRecords
 from epochfence.log.sealed_records import SealedBatch, SealFilter
 from epochfence.log.topics import Role, topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
@@ -61,7 +61,7 @@ from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_chunks, map_items
 from epochfence.wire.codec import OutputDecoder, frame
 
-log = Log()
+log = Logger()
 
 Returned = TypeVar("Returned")
 

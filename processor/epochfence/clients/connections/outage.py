@@ -2,9 +2,9 @@
 
 import time
 
-from epochfence.logger import REPEAT_AFTER_S, Log
+from epochfence.logger import THROTTLE_INTERVAL_S, Logger
 
-log = Log()
+log = Logger()
 
 
 class OutageTracker:
@@ -25,7 +25,7 @@ class OutageTracker:
         if not self._reason_by_activity:
             self._started_at_s = self._reported_at_s = now_s
             log.warning("the log is unavailable", why=reason)
-        elif now_s - self._reported_at_s >= REPEAT_AFTER_S:
+        elif now_s - self._reported_at_s >= THROTTLE_INTERVAL_S:
             self._reported_at_s = now_s
             log.error("the log is still unavailable", seconds=round(now_s - self._started_at_s), why=reason)
         self._reason_by_activity[activity] = reason

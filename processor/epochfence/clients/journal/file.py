@@ -43,10 +43,10 @@ from epochfence.log.file.sqlite_side_files import (
     get_inode,
     is_deleted_wal_in_use,
 )
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.locks import lock_directory
 
-log = Log()
+log = Logger()
 
 BUSY_TIMEOUT_S = 30.0
 """How long a transaction waits for another process's lock."""

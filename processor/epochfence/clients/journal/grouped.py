@@ -8,10 +8,10 @@ from typing import Generic, TypeVar
 
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.errors import ClusterError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.threads import run_in_thread
 
-log = Log()
+log = Logger()
 
 Item = TypeVar("Item")
 Value = TypeVar("Value")

@@ -27,14 +27,14 @@ from epochfence.clients.journal.statements import (
 )
 from epochfence.clients.sql_transaction import SqlTransactions
 from epochfence.errors import UsageError, extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.clock import wall_clock_ms
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, text
     from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-log = Log()
+log = Logger()
 
 _SETUP_LOCK = 0x65706F6368  # "epoch"
 """An advisory lock, so that only one process at a time creates the tables."""

@@ -28,7 +28,7 @@ from epochfence.clients.sql_transaction import (
 )
 from epochfence.errors import LogError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
 with extra("sql"):
     from sqlalchemy import (
@@ -46,7 +46,7 @@ with extra("sql"):
     )
     from sqlalchemy.exc import DBAPIError, IntegrityError
 
-log = Log()
+log = Logger()
 
 Handler = Callable[[Connection, CommittedDecision], None]
 """Applies a decision through the connection, without committing. It may run again after a rollback."""

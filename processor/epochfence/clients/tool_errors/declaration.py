@@ -29,9 +29,9 @@ from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 ErrorMatcher = type[Exception] | Callable[[Any], object]
 """A class of exceptions, or a predicate that gets an exception."""

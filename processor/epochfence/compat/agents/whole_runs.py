@@ -33,9 +33,9 @@ from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 
 class AnsweredWithError(Exception):

@@ -30,7 +30,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.closings import Closer, parse_resolution
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
@@ -39,7 +39,7 @@ from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
 
-log = Log()
+log = Logger()
 
 FollowUp = Coroutine[Any, Any, None]
 

@@ -15,9 +15,9 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import READY, REFUSED
-from epochfence.logger import WARNING, Log, configure_logs_later
+from epochfence.logger import WARNING, Logger, configure_logs_lazily
 
-log = Log()
+log = Logger()
 
 IDLE_TIMEOUT_S = 5.0
 """How long the processor outlives its last client, so that a rerun script can reuse it."""
@@ -46,7 +46,7 @@ class _ErrorFile:
 def run_in_background(path: str, lock_fd: int, options: str) -> None:
     """Run the processor until it is idle or receives a stop signal."""
     log_path = Path(path)
-    configure_logs_later(WARNING, _ErrorFile(log_path.with_name(f"{log_path.name}-processor.log")))
+    configure_logs_lazily(WARNING, _ErrorFile(log_path.with_name(f"{log_path.name}-processor.log")))
     should_stop = StopFlag()
     has_reported = False
 

@@ -21,7 +21,7 @@ from epochfence.log.file.database import FORMAT, DiskError, LogFile, translate_f
 from epochfence.log.file.file_system_checks import read_file_identity
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import AppendAck, DecisionRecord, EventToAppend
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.ledgers import MIN_LEDGER_RULES_VERSION
 from epochfence.system.clock import wall_clock_ms
@@ -29,7 +29,7 @@ from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
-log = Log()
+log = Logger()
 
 _IDENTITY_KEY, _CLOCK_KEY = "identity", "clock"
 

@@ -13,12 +13,12 @@ from epochfence.engine.hot_path import get_hot_path_mode
 from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 _LOCK_POLL_INTERVAL_S = 0.1
 

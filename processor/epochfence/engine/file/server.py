@@ -21,9 +21,9 @@ from epochfence.log.file.archived import ARCHIVE_COMMAND
 from epochfence.log.file.database import DiskError
 from epochfence.log.file.messages import AppendAck, AppendNack, EventToAppend, MessageParser
 from epochfence.log.file.paths import call_with_socket_path, open_socket, socket_path
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _RECV_BUFFER_BYTES = 1 << 18
 _MAX_BATCH_SIZE = 2_000

@@ -8,10 +8,10 @@ from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.status_server import StatusServer, parse_worker_address
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 
 @contextmanager

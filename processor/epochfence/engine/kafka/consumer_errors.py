@@ -15,10 +15,10 @@ from epochfence.log.kafka.errors import (
     RecordTooLargeError,
     is_transient_error,
 )
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.invariants import InvariantError
 
-log = Log()
+log = Logger()
 
 
 class PartitionFaultError(LogError):

@@ -23,9 +23,9 @@ from epochfence.errors import ClusterError
 from epochfence.log.kafka.errors import is_transient_error
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.reconnect import StallDetector
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 SUSPECT_END_WAIT_S: Final = 1.0
 _SUSPECT_REPLY_WAIT_S: Final = 0.1

@@ -22,9 +22,9 @@ from confluent_kafka.admin import OffsetSpec
 from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 WATERMARK_TTL_S: Final = 1.5
 """How long a leader's response is trusted. By default, Kafka replaces a silent leader after 9 seconds."""

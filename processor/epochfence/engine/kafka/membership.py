@@ -21,10 +21,10 @@ from epochfence.log.kafka.admin_requests import failed_with, wait_for_response
 from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.kafka.options import admin_config, processor_consumer_config
 from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 _REQUEST_TIMEOUT_S = 5.0
 _JOIN_WAIT_S = 3.0

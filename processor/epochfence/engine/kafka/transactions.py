@@ -50,9 +50,9 @@ from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
 from epochfence.log.kafka.admin_requests import get_compression_hint, missing_acl_error
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, MAX_IDLE_MS
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _POLL_EVERY: Final = 2_000
 _MAX_RECORDS: Final = 40_000

@@ -21,10 +21,10 @@ from epochfence.log.kafka.acls_by_role import format_missing_acls
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import create_reconnecting_admin
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 ACL_POLL_INTERVAL_S = 2.0
 _RETRY_DELAY_S = 2.0

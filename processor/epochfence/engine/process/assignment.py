@@ -33,7 +33,7 @@ from epochfence.log.kafka.errors import TRANSIENT_CODES, RecordTooLargeError
 from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
 from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_watermarks, fetch_last_records
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
 from epochfence.wire.codec import (
@@ -45,7 +45,7 @@ from epochfence.wire.codec import (
 )
 from epochfence.wire.errors import DecodeError
 
-log = Log()
+log = Logger()
 
 _PROGRESS_INTERVAL_S = 2.0
 _COMMITTED_TIMEOUT_S = 10.0

@@ -13,10 +13,10 @@ from time import monotonic as now_s
 from typing import NamedTuple
 
 from epochfence.engine.kafka.transaction_size import THROTTLE_EXPIRY_S
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 _STUCK_MARGIN_S = 120
 """The slowest commit takes three transaction timeouts plus this margin."""

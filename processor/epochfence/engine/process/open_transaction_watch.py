@@ -11,11 +11,11 @@ from epochfence.engine.kafka.fetching import HiddenInput
 from epochfence.engine.process.metrics import BlockingProducer, Metrics
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.text.printable import printable
 
-log = Log()
+log = Logger()
 
 _POLL_INTERVAL_S = 0.5
 _REPORT_AFTER_S = 3.0

@@ -26,11 +26,11 @@ from epochfence.log.kafka.topic_facts import describe_topics, fetch_topic_metada
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, format_differences
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.wire.codec import event_decoders
 
-log = Log()
+log = Logger()
 
 
 def run_preflight(settings: Settings, bootstrap: str) -> None:

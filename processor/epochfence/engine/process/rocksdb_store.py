@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import FencedError, StoreError, UsageError, extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.files import replace_file
 
 with extra("store"):
     from rocksdict import BlockBasedOptions, Cache, Options, Rdict, ReadOptions, WriteBatch
 
-log = Log()
+log = Logger()
 
 _BLOCK_CACHE_BYTES = 64 << 20
 _WRITE_BUFFER_BYTES = 32 << 20

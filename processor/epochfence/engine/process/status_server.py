@@ -23,7 +23,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import create_reconnecting_admin
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
 MAX_CONNECTIONS = 16
@@ -143,7 +143,7 @@ class _Handler(BaseHTTPRequestHandler):
         """Log no requests: they are frequent, and any client can choose the path."""
 
 
-log = Log()
+log = Logger()
 
 OFFSET_POLL_INTERVAL_S = 2.0
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]

@@ -26,10 +26,10 @@ from enum import Enum
 from types import FrameType
 
 from epochfence.errors import ClusterError, FencedError, LogError, UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.system.backoff import backoff_delay
 
-log = Log()
+log = Logger()
 
 _INITIAL_BACKOFF_S = 0.5
 _FENCED_BACKOFF_S = 5.0

@@ -13,7 +13,7 @@ from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.kafka.producer import EventProducer
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
@@ -21,7 +21,7 @@ from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import INPUT_TOPICS
 
-log = Log()
+log = Logger()
 
 _POLL_INTERVAL_S = 0.1
 _MAX_TIMEOUTS_PER_POLL = 200

@@ -63,7 +63,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import fetch_min_message_limit, fetch_topic_metadata
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.backoff import backoff_delay
@@ -73,7 +73,7 @@ from epochfence.wire.codec import OutputDecoder, SchemaLookup
 if TYPE_CHECKING:  # needs an extra that most users do not install
     from epochfence.engine.process.rocksdb_store import DiskStore
 
-log = Log()
+log = Logger()
 
 
 class HaltedPartitions:

@@ -8,7 +8,7 @@ from typing import Any
 
 from confluent_kafka import TopicPartition
 
-from epochfence.errors import ClusterError, starting_a_thread
+from epochfence.errors import ClusterError, translate_thread_start_error
 from epochfence.log.kafka.admin_requests import call_kafka
 from epochfence.log.kafka.reader import CommittedReader, FetchedBatch
 from epochfence.system.thread_pool import ThreadPool
@@ -35,7 +35,7 @@ class AsyncCommittedReader:
 
         Raises the errors of `reader.raise_unless_transient`, or ClusterError if the thread cannot be started.
         """
-        with starting_a_thread():
+        with translate_thread_start_error():
             future = self._prefetch or self._executor.submit(self._fetch_translating_errors)
             self._prefetch = None
         batch = await asyncio.wrap_future(future)
@@ -61,7 +61,7 @@ class AsyncCommittedReader:
         """Close the consumer after any running fetch, which takes at most 100 ms."""
         self._closing.set()
         try:
-            with starting_a_thread():
+            with translate_thread_start_error():
                 closing = asyncio.get_running_loop().run_in_executor(self._executor, self._consumer.close)
         except ClusterError:
             # The thread never started, so no fetch can be running.

@@ -12,10 +12,10 @@ from confluent_kafka import KafkaException
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import PROBE_TOPIC, close_admin, create_reconnecting_admin
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from typing import Any
 import confluent_kafka
 
 from epochfence.errors import AccessError, ClusterError, UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _MILLISECONDS_THRESHOLD = 1e11
 """Larger expiry times are in milliseconds, as from Amazon's signer. In seconds, this would be the year 5138."""

@@ -19,7 +19,7 @@ from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.kafka.oauth_tokens import get_token_cache
 from epochfence.log.topics import RECORD_OVERHEAD_BYTES, required_message_bytes
-from epochfence.logger import PrintableLines
+from epochfence.logger import EscapingFilter
 from epochfence.settings import Settings
 
 Client = TypeVar("Client")
@@ -27,7 +27,7 @@ Client = TypeVar("Client")
 # Without a logger, librdkafka writes to stderr. The NullHandler silences it until the application configures logging.
 LIBRDKAFKA_LOGGER = logging.getLogger("epochfence.librdkafka")
 LIBRDKAFKA_LOGGER.addHandler(logging.NullHandler())
-LIBRDKAFKA_LOGGER.addFilter(PrintableLines())
+LIBRDKAFKA_LOGGER.addFilter(EscapingFilter())
 
 MEBIBYTE = 1 << 20
 OUTPUT_MESSAGE_MAX_BYTES = 8 * MEBIBYTE

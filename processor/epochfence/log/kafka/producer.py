@@ -24,9 +24,9 @@ from epochfence.log.kafka.admin_requests import mark_topic_present
 from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.reconnect import PROBE_TIMEOUT_S, PROBE_TOPIC
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 DeliveryCallback = Callable[[KafkaError | None, Message | None], None]
 """The message is None if a replacement producer rejected the record."""

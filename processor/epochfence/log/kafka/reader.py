@@ -30,9 +30,9 @@ from epochfence.log.kafka.admin_requests import (
 )
 from epochfence.log.kafka.errors import MISSING_OFFSET_CODES, UNKNOWN_TOPIC_CODES, is_transient_error
 from epochfence.log.kafka.reconnect import ReconnectingConsumer
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _BATCH_SIZE: Final = 2_000
 _POLL_TIMEOUT_S: Final = 0.1

@@ -17,14 +17,14 @@ from typing import Any, cast
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, ThrottleEvent, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import ClusterError, starting_a_thread
+from epochfence.errors import ClusterError, translate_thread_start_error
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
 from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import open_client
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 _PROBE_INTERVAL_S = 5.0
 PROBE_TIMEOUT_S = 3.0
@@ -147,7 +147,7 @@ def _succeeds(probe: Callable[[], object]) -> bool:
 
 def _close_in_background(close: Callable[[], None]) -> None:
     """A consumer without a broker may take long to close, so do not wait for it."""
-    with starting_a_thread():
+    with translate_thread_start_error():
         threading.Thread(target=close, name="old consumer", daemon=True).start()
 
 

@@ -20,12 +20,12 @@ from epochfence.log.kafka.admin_requests import (
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.topics import SCHEMAS, topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 from epochfence.wire.registry import Registry
 
-log = Log()
+log = Logger()
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from epochfence.calls import Ended
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.clients.outcomes import Committed, UnderWay
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence import model_messages, result_notes
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
@@ -27,7 +27,7 @@ from epochfence.mcp_proxy.transport.messages import parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
 
-log = Log()
+log = Logger()
 
 _MAX_NOTICES_PER_RESPONSE = 5
 

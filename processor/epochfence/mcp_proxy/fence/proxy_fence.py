@@ -29,7 +29,7 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.compat.mcp_proxy.untold_calls import import_undelivered_calls
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import core_terms, model_messages, resources, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
@@ -56,7 +56,7 @@ from epochfence.system.files import replace_file
 from epochfence.system.tasks import RunningTasks, wait_for_event
 from epochfence.system.threads import run_in_thread
 
-log = Log()
+log = Logger()
 
 _RECONNECT_DELAY_S = 2
 _CLEANUP_INTERVAL_S = 3_600

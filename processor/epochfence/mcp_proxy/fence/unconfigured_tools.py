@@ -10,13 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
 
-log = Log()
+log = Logger()
 
 _STORABLE_NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
 """The log cannot store other names. Such calls are forwarded for the server to reject."""

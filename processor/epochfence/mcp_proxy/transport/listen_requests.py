@@ -18,7 +18,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from epochfence.errors import EpochfenceError, extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport.listen_link import (
     ChallengeRewriter,
     DaemonConnection,
@@ -66,7 +66,7 @@ with extra("mcp-http"):
     from starlette.requests import Request
     from starlette.responses import Response, StreamingResponse
 
-log = Log()
+log = Logger()
 
 IDLE_TIMEOUT_S = 1800.0
 """An idle daemon connection is closed after this long, which stops its upstream server."""

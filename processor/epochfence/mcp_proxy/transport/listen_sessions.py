@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from pydantic import ValidationError
 
 from epochfence.errors import EpochfenceError, extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
 from epochfence.mcp_proxy.transport.invalid_unicode import unmask_surrogates
 from epochfence.mcp_proxy.transport.listen_link import (
@@ -55,7 +55,7 @@ with extra("mcp-http"):
     from mcp_types import JSONRPCError, JSONRPCMessage, JSONRPCRequest, JSONRPCResponse, jsonrpc_message_adapter
     from starlette.requests import Request
 
-log = Log()
+log = Logger()
 
 SESSION_HEADER: Final = "mcp-session-id"
 MAX_SESSIONS = 200

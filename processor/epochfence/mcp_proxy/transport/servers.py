@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from epochfence.errors import EpochfenceError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, UpstreamServer, read_lines
 from epochfence.mcp_proxy.transport.token_owners import ForwardedToken, get_stored_login, has_authorization_header
 from epochfence.system.process_groups import start_group, stop_group
 
-log = Log()
+log = Logger()
 
 
 class Handshake(NamedTuple):

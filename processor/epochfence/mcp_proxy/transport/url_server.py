@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeGuard
 from pydantic import ValidationError
 
 from epochfence.errors import extra
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates, unmask_surrogates
@@ -71,7 +71,7 @@ with extra("mcp-http"):
         jsonrpc_message_adapter,
     )
 
-log = Log()
+log = Logger()
 
 _CLOSE_TIMEOUT_S = 5.0
 _INITIALIZE_TIMEOUT_S = 60.0

@@ -14,12 +14,12 @@ from confluent_kafka import Message
 from pydantic import TypeAdapter, ValidationError
 
 from epochfence.errors import StoreError, UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 
-log = Log()
+log = Logger()
 
 POSITION_HEADER = "epochfence.position"
 

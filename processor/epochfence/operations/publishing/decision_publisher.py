@@ -26,7 +26,7 @@ from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import fetch_topic_metadata
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import OUTCOMES
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.operations.publishing.decision_positions import (
     PositionFile,
     PublishPosition,
@@ -44,7 +44,7 @@ from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import published_decision_schema_text
 
-log = Log()
+log = Logger()
 
 _SAVE_INTERVAL_S = 2.0
 

@@ -44,7 +44,7 @@ from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import ensure_outcomes_topic
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import PUBLISHED_DECISIONS, topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.operations.publishing.decision_publisher import DecisionPublisher
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
@@ -66,7 +66,7 @@ from epochfence.wire.routing import partition_of
 
 __all__ = ["PublisherOptions", "publish"]
 
-log = Log()
+log = Logger()
 
 _WRITE_BATCH_SIZE = 200
 _RETRY_DELAY_S = 2.0

@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.errors import UsageError
-from epochfence.logger import Log
+from epochfence.logger import Logger
 
-log = Log()
+log = Logger()
 
 POSITIONS_SUFFIX = ".decisions"
 

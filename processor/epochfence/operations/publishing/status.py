@@ -27,10 +27,10 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.log.topics import OUTCOMES
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 
-log = Log()
+log = Logger()
 
 DEFAULT_ADDRESS = "127.0.0.1:9463"
 """Just below the processor's port, because its workers use the ports above."""

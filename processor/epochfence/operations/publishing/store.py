@@ -20,14 +20,14 @@ from pydantic import TypeAdapter
 from epochfence.audit.stories import merge_undos
 from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.stories import State, Story
 
-log = Log()
+log = Logger()
 
 _APPLICATION_ID = 0x45465042
 _SUMMARY_ADAPTER = TypeAdapter(Story)

@@ -12,11 +12,11 @@ from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_fo
 from epochfence.log.kafka.admin_requests import lost_topic_error, translate_kafka_error
 from epochfence.log.kafka.errors import UNKNOWN_TOPIC_CODES
 from epochfence.log.topics import topic_name
-from epochfence.logger import Log
+from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.wire.registry import Registry
 
-log = Log()
+log = Logger()
 
 _DEFAULT_LIMIT_BYTES = 1_000_000
 """Assumed if this client may not read the topic's max.message.bytes."""

@@ -16,7 +16,7 @@ from epochfence.agents.fence import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.undo_and_lookup import build_runtime_tools
 from epochfence.clients.bodies import NoBodyError
-from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
+from epochfence.errors import MisplacedError, UsageError, require_callable, require_type
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.probing.invoking import ToolInvoker
@@ -71,9 +71,9 @@ async def probe(
         assert report.ok, report
     """
     invoker = ToolInvoker(tool, context)
-    must_be_function(observe, "observe")
+    require_callable(observe, "observe")
     if reset is not None:
-        must_be_function(reset, "reset")
+        require_callable(reset, "reset")
     session = ProbeSession(
         invoker,
         _require_mapping("arguments", arguments),
@@ -130,7 +130,7 @@ def _resolve_hang_timeout_s(invoker: ToolInvoker, limit: float | None) -> float:
     if limit is None:
         tool = invoker.tool
         return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _MIN_HANG_TIMEOUT_S)
-    must_be(int, float, limit=limit)
+    require_type(int, float, limit=limit)
     if not 0 < limit < math.inf:
         raise UsageError(f"limit is {limit}: it must be a number of seconds above 0")
     return limit
