@@ -26,7 +26,7 @@ from epochfence.protocol.events import Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
 from epochfence.settings import Settings
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 ONE_BY_ONE = 1_000
 AT_ONCE = 100
@@ -62,7 +62,7 @@ def _call(call_id: str, now_ms: int) -> ToolCall:
 
 def _said(event: Event) -> EventToAppend:
     return EventToAppend(
-        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+        0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
     )
 
 

@@ -26,7 +26,7 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout, Too
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 _HISTORY = 10_000
 _WAVE = 250
@@ -81,7 +81,7 @@ class Traffic:
         """Returns the offsets by call_id."""
         sent: list[Message] = []
         for event in events:
-            topic = self._stage.prefix + TOPIC_OF_EVENT[type(event)]
+            topic = self._stage.prefix + TOPIC_BY_EVENT_CLASS[type(event)]
             self._producer.produce(
                 topic, encode_event(event), event.call_id, on_delivery=lambda _, one: sent.append(one)
             )

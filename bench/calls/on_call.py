@@ -29,7 +29,7 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout, Too
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 TOOLS = ("reserve_stock", "reserve_stock", "charge_card", "send_email", "send_email")
 _AT_ONCE = 100
@@ -79,7 +79,7 @@ def _rest(number: int, call: ToolCall, incarnation: int, now_ms: int) -> Iterato
 
 def _said(event: Event) -> EventToAppend:
     return EventToAppend(
-        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+        0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
     )
 
 

@@ -35,8 +35,8 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome
 from epochfence.system.clock import wall_clock_ms
 from epochfence.testing import MemoryCluster
 from epochfence.wire.codec import encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 _COMMAND = (sys.executable, "-m", "epochfence")
 _MARKER = 987654321
@@ -97,8 +97,10 @@ def _send(stage: Stage, events: list[Event]) -> dict[str, int]:
     producer = Producer(sender_config(stage.settings, stage.bootstrap))
     for event in events:
         key = event.call_id.encode()
-        topic = stage.prefix + TOPIC_OF_EVENT[type(event)]
-        producer.produce(topic, encode_event(event), key, partition_of(key, stage.partitions), on_delivery=delivered)
+        topic = stage.prefix + TOPIC_BY_EVENT_CLASS[type(event)]
+        producer.produce(
+            topic, encode_event(event), key, partition_for_key(key, stage.partitions), on_delivery=delivered
+        )
     producer.flush()
     time.sleep(0.01)
     return offsets

@@ -31,7 +31,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 DAYS = 30, 300
 _DAY_MS = 86_400_000
@@ -65,7 +65,7 @@ def _result(call_id: str, incarnation: int, now_ms: int) -> Result:
 
 def _said(event: Event) -> EventToAppend:
     return EventToAppend(
-        0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+        0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
     )
 
 

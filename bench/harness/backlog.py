@@ -65,7 +65,7 @@ def first_fault(values: Iterable[bytes | None], expected: Expectations) -> str |
     decided = dict.fromkeys(expected, 0)
     for value in values:
         try:
-            decision = decoder.decision(value)
+            decision = decoder.decode_decision(value)
         except DecodeError as error:
             return f"a decision does not decode: {error}"
         at = decision.input

@@ -19,7 +19,7 @@ from epochfence.protocol.vocabulary import Orphans, Outcome, Policy, Reason
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, DecisionEncoder, encode_checkpoint, encode_record
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 _FLUSH_EVERY = 100_000
 _RULES_VERSION = 3
@@ -54,7 +54,7 @@ def write_rows(stage: Stage, topic: str, table: Iterable[Row]) -> None:
         }
     )
     for number, (key, value) in enumerate(table):
-        producer.produce(stage.prefix + topic, value, key, partition_of(key, stage.partitions))
+        producer.produce(stage.prefix + topic, value, key, partition_for_key(key, stage.partitions))
         if number % _FLUSH_EVERY == 0:
             producer.flush()
     producer.flush()
@@ -69,9 +69,13 @@ def seal(stage: Stage) -> None:
     for partition in range(stage.partitions):
         checkpoint = _checkpoint(facts, now_ms)
         at = Input(facts.input_topics[0], partition, 0, now_ms, "")
-        body = encoder.body(build_stateless_rejection(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION))
+        body = encoder.encode_for_chain(
+            build_stateless_rejection(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION)
+        )
         producer.produce(facts.table_topic, encode_checkpoint(checkpoint), CHECKPOINT_KEY, partition)
-        producer.produce(facts.decisions_topic, encoder.value(body, encoder.tail(now_ms, checkpoint)), b"", partition)
+        producer.produce(
+            facts.decisions_topic, encoder.build_value(body, encoder.encode_trailer(now_ms, checkpoint)), b"", partition
+        )
     producer.flush()
 
 

@@ -68,7 +68,7 @@ class Probe:
         for message in consumer.consume(10_000, _ASK_EVERY_S):
             if message.error() is None and message.key():  # the decision that seals a made table has no key
                 number, now_s = message.partition() or 0, time.monotonic()
-                self._answers[number].append(self._decoder.decision(message.value()))
+                self._answers[number].append(self._decoder.decode_decision(message.value()))
                 self._longest_s[number] = max(self._longest_s[number], now_s - self._answered_at_s[number])
                 self._answered_at_s[number] = now_s
 

@@ -10,16 +10,16 @@ from urllib.parse import urlsplit
 
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import CONFLUENT_MAGIC, encode_body
-from epochfence.wire.data_files import schema_text
-from epochfence.wire.schemas import EVENT_SCHEMAS, TOPIC_OF_EVENT
+from epochfence.wire.data_files import read_schema_text
+from epochfence.wire.schemas import EVENT_SCHEMAS, TOPIC_BY_EVENT_CLASS
 
 _IDS = {schema: schema_id for schema_id, schema in enumerate(EVENT_SCHEMAS.values(), 1)}
-_TEXTS = {schema_id: schema_text(schema) for schema, schema_id in _IDS.items()}
+_TEXTS = {schema_id: read_schema_text(schema) for schema, schema_id in _IDS.items()}
 
 
 def encode_with_id(event: Event) -> bytes:
     """The event in Confluent's framing."""
-    schema = EVENT_SCHEMAS[TOPIC_OF_EVENT[type(event)]]
+    schema = EVENT_SCHEMAS[TOPIC_BY_EVENT_CLASS[type(event)]]
     return CONFLUENT_MAGIC + _IDS[schema].to_bytes(4, "big") + encode_body(schema, event)
 
 

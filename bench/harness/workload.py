@@ -24,8 +24,8 @@ from epochfence.protocol import ledgers
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy, Reason, Verdict
 from epochfence.wire.codec import encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 PARTITIONS = 4
 LAG_CALLS = 4_000
@@ -44,7 +44,7 @@ _SETTLE: Expected = (Verdict.SETTLE, Reason.NONE)
 _ABOUT_LEDGER: Expected = (Verdict.UNRECOGNIZED, Reason.NONE)
 _CONVERSATIONS_AT_ONCE = 2_000
 _CALLS_IN_A_CONVERSATION = 10
-_INPUT = {kind: INPUT_TOPICS.index(topic) for kind, topic in TOPIC_OF_EVENT.items()}
+_INPUT = {kind: INPUT_TOPICS.index(topic) for kind, topic in TOPIC_BY_EVENT_CLASS.items()}
 
 
 @dataclass(frozen=True)
@@ -103,10 +103,10 @@ def _in_order(mix: Mix, partitions: int, start_ms: int, lag_calls: int) -> Itera
             requests, call_id = [], f"{chance.getrandbits(128):032x}"
             story_of = partial(_story, call_id, body, start_ms, chance.random())
         for request in requests:
-            sent = _sent(mix, number, request, _ABOUT_LEDGER, partition_of(request.call_id.encode(), partitions))
+            sent = _sent(mix, number, request, _ABOUT_LEDGER, partition_for_key(request.call_id.encode(), partitions))
             opened[sent.partition] += 1
             yield sent
-        partition = partition_of(call_id.encode(), partitions)
+        partition = partition_for_key(call_id.encode(), partitions)
         story = story_of(opened[partition])
         opened[partition] += 1
         for step, (event, expected) in enumerate(story):

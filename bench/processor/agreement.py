@@ -37,7 +37,7 @@ def decisions_of(backlog: Backlog, who: Contestant, directory: Path) -> dict[Pla
     decoder = OutputDecoder(NoLookup())
     found = {}
     for message in stage.committed("decisions"):
-        decision = decoder.decision(message.value())
+        decision = decoder.decode_decision(message.value())
         place = decision.input.topic, decision.input.partition, decision.input.offset
         found[place] = replace(decision, seq=0, commit_seq=None, decided_at_ms=0, checkpoint=None)
     return found

@@ -37,7 +37,7 @@ from epochfence.log.topics import topic_name
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 RATES = [100, 1_000, 10_000]
 _STREAMS = "Kafka Streams"
@@ -115,7 +115,7 @@ def events_in_time(stage: Stage, rate: int, seconds: float, decides: bool) -> li
 
 def _check(values: Iterable[bytes | None], calls: int) -> None:
     decoder = OutputDecoder(NoLookup())
-    verdicts = [decoder.decision(value).verdict for value in values]
+    verdicts = [decoder.decode_decision(value).verdict for value in values]
     if verdicts != [Verdict.OPEN] * calls:
         raise WrongRunError(f"{calls} calls got {len(verdicts)} decisions, and {verdicts.count(Verdict.OPEN)} are OPEN")
 
@@ -186,7 +186,7 @@ def tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
             "bench", now_ms,
         )  # fmt: skip
         key = call_id.encode()
-        yield Ready(key, encode_event(event), partition_of(key, partitions))
+        yield Ready(key, encode_event(event), partition_for_key(key, partitions))
 
 
 def contestants() -> list[Contestant]:

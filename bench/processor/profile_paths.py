@@ -22,7 +22,7 @@ from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.system.gc_tuning import reduce_gc_frequency
-from epochfence.wire.codec import event_decoders
+from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
 MIXES = {"small": SMALL, "large": LARGE, "fenced": FENCED, "registered": REGISTERED}
@@ -76,7 +76,7 @@ def by_partition(sent: Iterator[Sent]) -> list[list[Fetched]]:
 def profile(parts: list[list[Fetched]], *, fused: bool) -> Profile:
     """Decide all records."""
     sink, fell_back = Nowhere(), 0
-    decoders = event_decoders(RegistryLookup())
+    decoders = build_event_decoders(RegistryLookup())
     began_s = time.thread_time()
     for number, part in enumerate(parts):
         state = TaskState(Partition(PARAMETERS), RunningChain(), [0] * len(INPUT_TOPICS))

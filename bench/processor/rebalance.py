@@ -28,7 +28,7 @@ from bench.harness.processes import Running, running
 from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from epochfence.log.kafka.options import processor_consumer_config
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 _CALLS = 1_000_000
 _STREAMS = "Kafka Streams"
@@ -175,7 +175,7 @@ def section(rounds: int, few: bool) -> str:
         programs = [processor(who, new_stage("rebalance", bootstrap), rows) for who in (ours(1), released(1))]
         programs += [streams(standbys, new_stage("rebalance", bootstrap), rows) for standbys in (0, 1)]
         # Each partition is asked about the call that is loaded last.
-        call_ids = {partition_of(key, programs[0].stage.partitions): key.decode() for key, _ in rows}
+        call_ids = {partition_for_key(key, programs[0].stage.partitions): key.decode() for key, _ in rows}
         for program in programs:
             busy_shares.append(machine.busy_share())
             measured[program.who.name] = stalls = measure(program, call_ids, directory / program.stage.prefix, rounds)

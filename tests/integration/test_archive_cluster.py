@@ -186,7 +186,7 @@ def rebuild_tables(sandbox):
 def kept_until(sandbox):
     """The `closed_at_ms` of each ledger in the table."""
     rows = {row.key: row.value for partition in sandbox.read("epoch-table") for row in partition}
-    decode = OutputDecoder(NoLookup()).record
+    decode = OutputDecoder(NoLookup()).decode_record
     return {key: decode(value).closed_at_ms for key, value in rows.items() if value and b"~ledger/" in key}
 
 

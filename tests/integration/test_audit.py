@@ -92,12 +92,12 @@ class Copy:
         return self.records[self.facts.decisions_topic, HOME]
 
     def decision(self, index: int) -> Decision:
-        return OutputDecoder(self.lookup).decision(self.decisions[index].value)
+        return OutputDecoder(self.lookup).decode_decision(self.decisions[index].value)
 
     def forge(self, index: int, forged: Decision) -> None:
         encoder = DecisionEncoder()
-        tail = encoder.tail(forged.decided_at_ms, forged.checkpoint)
-        value = encoder.value(encoder.body(replace(forged, decided_at_ms=0, checkpoint=None)), tail)
+        tail = encoder.encode_trailer(forged.decided_at_ms, forged.checkpoint)
+        value = encoder.build_value(encoder.encode_for_chain(replace(forged, decided_at_ms=0, checkpoint=None)), tail)
         self.decisions[index] = self.decisions[index]._replace(value=value)
 
 
@@ -201,7 +201,7 @@ def test_inputs_that_were_deleted_are_said_and_a_forged_decision_is_found(log: L
 
     history = log.archive().partition(HOME)
     *_, last = history.read(log.decisions, *history.bounds(log.decisions))
-    after_next = OutputDecoder(NoLookup()).glance(last.value).seq + 2
+    after_next = OutputDecoder(NoLookup()).peek(last.value).seq + 2
     write(log.cluster, log.decisions, HOME, [(b"c0", decision_value(opened("c0", after_next)))])
     forged = log.audit("verify")
     assert forged.returncode == 4

@@ -88,12 +88,14 @@ def value_of(decision: Decision, *, sealed: bool = True) -> bytes:
     encoder = DecisionEncoder()
     inputs = tuple(InputPosition(topic, "id", 0) for topic in INPUT_TOPICS)
     checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, INITIAL_CHAIN)
-    return encoder.value(encoder.body(decision), encoder.tail(0, checkpoint if sealed else None))
+    return encoder.build_value(
+        encoder.encode_for_chain(decision), encoder.encode_trailer(0, checkpoint if sealed else None)
+    )
 
 
 def decisions_of(sandbox: Sandbox) -> list[Decision]:
     decoder = OutputDecoder(NoLookup())
-    return [decoder.decision(record.value) for partition in sandbox.read("decisions") for record in partition]
+    return [decoder.decode_decision(record.value) for partition in sandbox.read("decisions") for record in partition]
 
 
 def commits_of(sandbox: Sandbox, begins: str) -> list[Decision]:

@@ -19,7 +19,7 @@ from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.settings import load_settings
-from epochfence.wire.codec import NoLookup, event_decoders
+from epochfence.wire.codec import NoLookup, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
@@ -54,7 +54,7 @@ class Fetching:
         self.consumer.assign([TopicPartition(topic, 0, 0) for topic in topics])
         state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(topics))
         facts = TopicFacts(topics, topics, "", "", "", 1)
-        self.task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+        self.task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
         self.fetcher = Fetcher(self.consumer, topics, config)
 
     def go_on(self) -> None:

@@ -17,7 +17,7 @@ from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.errors import LogError
 from epochfence.settings import load_settings
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, frame
+from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, get_frame
 from tests.support.logs import builders
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
 from tests.support.markdown import blocks
@@ -165,8 +165,8 @@ def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss
     for number in range(5):
         archive.say(builders.call(call_id=f"{number}a"), builders.call(call_id=f"{number}b"))
     values = [record.value for record in archive.topics[DECISIONS]]
-    unsealed = replace(OutputDecoder(NoLookup()).decision(values[2]), call_id="void")
-    void = [values[3], frame("decision") + encode_body("decision", unsealed)]  # the end of a run, and a beginning
+    unsealed = replace(OutputDecoder(NoLookup()).decode_decision(values[2]), call_id="void")
+    void = [values[3], get_frame("decision") + encode_body("decision", unsealed)]  # the end of a run, and a beginning
     create_topic(Sandbox(cluster, prefix, tmp_path).admin, prefix + "decisions")
     producer = Producer({"bootstrap.servers": cluster.bootstrap_servers})
     for value in (*values[:2], *void, *values[2:4], *values[6:]):

@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.kafka.options import processor_consumer_config
 from epochfence.settings import load_settings
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 from tests.support.logs import builders
 from tests.support.logs.load import pouring
 from tests.support.processes.processor_process import RunningProcessor
@@ -331,7 +331,7 @@ def test_the_table_of_a_halted_partition_does_not_need_the_inputs_that_were_deci
     """Who deletes a damaged batch deletes all before it. The last transactions had left the table for later."""
     with Sandbox(cluster, prefix, tmp_path, partitions=partitions, commit_interval_ms=1) as sandbox:
         sandbox.apply().send_nothing(9_000)
-        number = partition_of(NOTHING, partitions)
+        number = partition_for_key(NOTHING, partitions)
         bad = sandbox.call_id_in(number, "b")
         sandbox.send(builders.call(call_id=bad, occurred_at_ms=2**50))
         bug, processor = sandbox.broken_processor(bad), sandbox.processor()

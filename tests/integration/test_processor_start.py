@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 from tests.support.logs import builders
 from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
@@ -150,7 +150,7 @@ def test_partitions_that_end_in_a_commit_in_an_abort_or_are_empty_are_all_starte
 
 def in_transaction(sandbox: Sandbox, producer: Producer, event: Event, *, commit: bool) -> None:
     producer.begin_transaction()
-    producer.produce(sandbox.prefix + TOPIC_OF_EVENT[type(event)], encode_event(event), event.call_id.encode())
+    producer.produce(sandbox.prefix + TOPIC_BY_EVENT_CLASS[type(event)], encode_event(event), event.call_id.encode())
     producer.flush(30)
     if commit:
         producer.commit_transaction(30)

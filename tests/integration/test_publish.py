@@ -9,7 +9,7 @@ from confluent_kafka import Producer
 
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
+from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, get_frame
 from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import command_line, environment, run_verb
@@ -97,10 +97,10 @@ def test_a_decision_that_no_checkpoint_seals_is_not_published(sandbox):
     sandbox.wait_decided(200)
     sandbox.stop_all()
     decoder = OutputDecoder(NoLookup())
-    first = next(one for one in sandbox.read("decisions")[0] if decoder.glance(one.value).checkpoint is None)
-    torn = replace(decoder.decision(first.value), seq=201, call_id="torn")
+    first = next(one for one in sandbox.read("decisions")[0] if decoder.peek(one.value).checkpoint is None)
+    torn = replace(decoder.decode_decision(first.value), seq=201, call_id="torn")
     writer = Producer({"bootstrap.servers": sandbox.bootstrap})
-    writer.produce(f"{sandbox.prefix}decisions", frame("decision") + encode_body("decision", torn), b"torn", 0)
+    writer.produce(f"{sandbox.prefix}decisions", get_frame("decision") + encode_body("decision", torn), b"torn", 0)
     assert writer.flush(30) == 0
     assert "published 200 records" in once(sandbox)
     assert "torn" not in records(sandbox)
@@ -126,7 +126,7 @@ def test_a_refused_call_with_an_expired_id_leaves_the_record_of_the_first(cluste
         decided = sandbox.decided()
         sandbox.send(builders.result(1, call_id="order", incarnation=10**9))
         sandbox.wait_decided(decided + 1)
-        return OutputDecoder(NoLookup()).decision(sandbox.read("decisions")[0][-1].value).status is None
+        return OutputDecoder(NoLookup()).decode_decision(sandbox.read("decisions")[0][-1].value).status is None
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1, retention_ms=5_000) as sandbox:
         sandbox.apply().processor().start()

@@ -19,7 +19,7 @@ from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.protocol import ledgers
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
+from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, get_frame
 from tests.support.logs import builders
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, command_line, environment
@@ -90,7 +90,7 @@ def published_seqs(sandbox):
 
 
 def seqs_of_calls(sandbox):
-    decisions = [[DECODER.decision(record.value) for record in part] for part in sandbox.read("decisions")]
+    decisions = [[DECODER.decode_decision(record.value) for record in part] for part in sandbox.read("decisions")]
     return [[one.seq for one in part if not one.call_id.startswith("~ledger/")] for part in decisions]
 
 
@@ -158,14 +158,14 @@ def test_a_kill_a_second_publisher_and_a_new_topic_cause_only_repeats(sandbox):
 def test_void_decisions_are_left_out_also_after_a_start_in_the_middle_of_a_run(sandbox):
     decide(sandbox, [builders.timeout(1, call_id=sandbox.call_id_in(0, f"a{number}")) for number in range(200)])
     sandbox.stop_all()
-    *_, last = decisions = [DECODER.decision(record.value) for record in sandbox.read("decisions")[0]]
+    *_, last = decisions = [DECODER.decode_decision(record.value) for record in sandbox.read("decisions")[0]]
     chain = last.checkpoint.chain
     sealing = replace(last.checkpoint, seq=202, continues=chain.decisions, chain=chain._replace(decisions=b"n" * 32))
     writer = Producer({"bootstrap.servers": sandbox.bootstrap})
 
     def append(call_id, seq, checkpoint=None):
         body = encode_body("decision", replace(last, call_id=call_id, seq=seq, checkpoint=checkpoint))
-        writer.produce(f"{sandbox.prefix}decisions", frame("decision") + body, call_id.encode(), 0)
+        writer.produce(f"{sandbox.prefix}decisions", get_frame("decision") + body, call_id.encode(), 0)
         assert writer.flush(60) == 0
 
     append("void: continues nothing", 201, replace(sealing, seq=201, continues=b"x" * 32))

@@ -64,7 +64,7 @@ def test_a_registered_schema_is_read_by_its_id(server: RegistryServer, log: Log,
     text = (SCHEMA_DIRECTORY / f"{name}.avsc").read_text()
     schema_id = server.register(f"{name}-value", text)
     registry = Registry(server.url, never, log)
-    read = registry.schema_by_id(schema_id)
+    read = registry.fetch_schema(schema_id)
     assert read is not None
     assert json.loads(read) == json.loads(text)
     assert log.lines == []
@@ -75,9 +75,9 @@ def test_an_id_that_the_registry_does_not_know_is_none_until_it_does(server: Reg
     text = '{"type": "record", "name": "LateComer", "fields": []}'
     newest = server.register("first-value", '{"type": "record", "name": "First", "fields": []}')
     for unknown in (newest + 1, 2_000_000_000, (1 << 31) - 1, 1 << 31, (1 << 32) - 1, 0):
-        assert registry.schema_by_id(unknown) is None
+        assert registry.fetch_schema(unknown) is None
     assert server.register("late-value", text) == newest + 1
-    found = registry.schema_by_id(newest + 1)
+    found = registry.fetch_schema(newest + 1)
     assert found is not None
     assert json.loads(found) == json.loads(text)
     assert log.lines == []
@@ -87,11 +87,11 @@ def test_an_id_of_anything_but_one_whole_avro_schema_gives_no_schema(server: Reg
     registry = Registry(server.url, never, log)
     object_schema = '{"$schema": "http://json-schema.org/draft-07/schema#", "type": "object"}'
     json_schema = server.register("json-value", object_schema, schemaType="JSON")
-    assert registry.schema_by_id(json_schema) is None
+    assert registry.fetch_schema(json_schema) is None
     server.register("inner-value", '{"type": "record", "name": "Inner", "fields": []}')
     outer = '{"type": "record", "name": "Outer", "fields": [{"name": "inner", "type": "Inner"}]}'
     reference = {"name": "Inner", "subject": "inner-value", "version": 1}
-    assert registry.schema_by_id(server.register("outer-value", outer, references=[reference])) is None
+    assert registry.fetch_schema(server.register("outer-value", outer, references=[reference])) is None
     assert log.lines == []
 
 
@@ -103,12 +103,12 @@ def test_a_lookup_waits_while_the_registry_is_down_and_what_was_found_stays(
     known = server.register("known-value", '{"type": "record", "name": "Known", "fields": []}')
     secret_url = server.url.replace("http://", "http://reader:s3cret@")
     registry = Registry(secret_url, never, log)
-    known_text = registry.schema_by_id(known)
+    known_text = registry.fetch_schema(known)
     server.stop()
     try:
-        assert registry.schema_by_id(known) == known_text
+        assert registry.fetch_schema(known) == known_text
         assert log.lines == []
-        lookup = in_background(lambda: registry.schema_by_id(waited_for))
+        lookup = in_background(lambda: registry.fetch_schema(waited_for))
         assert log.has_line.wait(ANSWER_S)
         assert not lookup.done()
     finally:
@@ -125,8 +125,8 @@ def test_a_stop_ends_the_wait(
 ) -> None:
     stopped = threading.Event()
     nobody = f"http://reader:s3cret@127.0.0.1:{free_port()}"
-    registry = Registry(nobody, stopped.is_set, log, longest_wait_ms=3_600_000, first_wait_ms=3_600_000)
-    lookup = in_background(lambda: registry.schema_by_id(1))
+    registry = Registry(nobody, stopped.is_set, log, max_backoff_ms=3_600_000, initial_backoff_ms=3_600_000)
+    lookup = in_background(lambda: registry.fetch_schema(1))
     try:
         assert log.has_line.wait(ANSWER_S)
     finally:

@@ -26,8 +26,8 @@ from epochfence.log.kafka.topic_setup import (
     load_topic_specs,
 )
 from epochfence.settings import Settings, load_settings
-from epochfence.wire.data_files import schema_text
-from epochfence.wire.fingerprint import is_under_its_key
+from epochfence.wire.data_files import read_schema_text
+from epochfence.wire.fingerprint import matches_schema_key
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import create_topic, delete_topic
 
@@ -115,8 +115,8 @@ def test_doing_it_again_does_nothing_and_writes_no_schema_twice(topics: Topics) 
 def test_the_schemas_are_there_whole_under_their_fingerprints(topics: Topics) -> None:
     topics.apply()
     there = read_schemas(topics.admin, topics.reader, topics.prefix + SCHEMAS)
-    assert there.items() > {key: schema_text(name) for key, name in get_bundled_schemas().items()}.items()
-    assert all(is_under_its_key(key, text) for key, text in there.items()), "the pin is a schema too"
+    assert there.items() > {key: read_schema_text(name) for key, name in get_bundled_schemas().items()}.items()
+    assert all(matches_schema_key(key, text) for key, text in there.items()), "the pin is a schema too"
 
 
 def test_a_topic_that_was_lost_is_made_again_with_the_count_of_the_others(topics: Topics) -> None:
@@ -216,7 +216,7 @@ def test_a_schema_that_is_gone_or_spoilt_is_named_and_written_again(topics: Topi
     producer = Producer(topics.sender)
     producer.produce(topics.prefix + SCHEMAS, key=keys["result"], value=None)
     producer.produce(topics.prefix + SCHEMAS, key=keys["timeout"], value=b"not \xff a schema")
-    producer.produce(topics.prefix + SCHEMAS, key=keys["decision"], value=schema_text("result"))
+    producer.produce(topics.prefix + SCHEMAS, key=keys["decision"], value=read_schema_text("result"))
     assert producer.flush(60) == 0
     assert {d.what for d in topics.check()} == {"schema result", "schema timeout", "schema decision"}
     topics.apply()

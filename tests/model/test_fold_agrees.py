@@ -16,7 +16,7 @@ import pytest
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import LedgerVerdict, is_ledger_decision
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.wire.jsonl import write_decision
+from epochfence.wire.jsonl import encode_decision_line
 from tests.support.independent.generate import RETENTION_MS, Generator
 from tests.support.independent.reference import ReferencePartition
 from tests.support.processes.verbs import environment
@@ -137,7 +137,10 @@ def test_fold_agrees_where_a_partition_goes_on_under_rules_2(seed: int) -> None:
     reference = ReferencePartition(retention_ms=RETENTION_MS, rules_version=1)
 
     def both(line: bytes) -> dict[str, Any]:
-        wanted, got = reference.decide_line(line), json.loads(write_decision(fold.decide(line), decided=False))
+        wanted, got = (
+            reference.decide_line(line),
+            json.loads(encode_decision_line(fold.decide(line), include_timestamp=False)),
+        )
         assert differences(wanted, got) == [], line[:400]
         return wanted
 

@@ -85,7 +85,7 @@ def _damaged(topic: str, damage: Damage, seed: int) -> MemoryArchive | None:
 
 def _when(record: LogRecord) -> int | None:
     try:
-        return OutputDecoder(SOUND.lookup).decision(record.value).decided_at_ms
+        return OutputDecoder(SOUND.lookup).decode_decision(record.value).decided_at_ms
     except DecodeError:
         return None
 

@@ -36,7 +36,7 @@ def _copy(seed: int) -> GeneratedArchive:
 
 
 def _decision(record: LogRecord) -> Decision:
-    return OutputDecoder(NoLookup()).decision(record.value)
+    return OutputDecoder(NoLookup()).decode_decision(record.value)
 
 
 def _cuts(seed: int) -> list[int]:
@@ -134,8 +134,10 @@ def test_a_decision_forged_within_the_range_breaks_the_chain(seed: int, forge: F
     else:
         pytest.skip("this seed has no such decision in the range")
     encoder = DecisionEncoder()
-    body = encoder.body(replace(forged, decided_at_ms=0, checkpoint=None))
-    records[index] = records[index]._replace(value=encoder.value(body, encoder.tail(0, forged.checkpoint)))
+    body = encoder.encode_for_chain(replace(forged, decided_at_ms=0, checkpoint=None))
+    records[index] = records[index]._replace(
+        value=encoder.build_value(body, encoder.encode_trailer(0, forged.checkpoint))
+    )
     found = prove(archive)
     assert found.findings_by_kind[FindingKind.DECISIONS_CHAIN] == 1
     assert found.contradiction is not None
@@ -175,6 +177,6 @@ def test_a_table_that_stands_where_no_transaction_ends_is_found() -> None:
     torn = next(d for r in archive.log.topics[DECISIONS] if (d := _decision(r)).seq > 100 and d.checkpoint is None)
     last = max(i for i, r in enumerate(archive.log.topics[TABLE]) if r.key == b"\0checkpoint")
     record = archive.log.topics[TABLE][last]
-    stood = OutputDecoder(NoLookup()).checkpoint(record.value)
+    stood = OutputDecoder(NoLookup()).decode_checkpoint(record.value)
     archive.log.topics[TABLE][last] = record._replace(value=encode_checkpoint(replace(stood, seq=torn.seq)))
     assert "no transaction ends at its seq" in prove(archive).findings[0].detail

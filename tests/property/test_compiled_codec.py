@@ -29,7 +29,7 @@ from epochfence.wire.compiler import (
     compile_decoder,
     compile_encoder,
 )
-from epochfence.wire.own_codecs import own_decoder, own_encoder
+from epochfence.wire.own_codecs import get_decoder, get_encoder
 from epochfence.wire.schemas import CLASSES, ENUMS
 from tests.support.logs.avro_data import Named, data, named_types
 from tests.vectors.values import RECORD
@@ -114,7 +114,7 @@ def own_rig(name: str) -> Rig:
     """The product's own codec and classes. Where the hot path was compiled, its text is another than the rigs'."""
     tested = Rig(SCHEMAS[name], lambda record, fields: CLASSES[record])
     tested.enums = dict(ENUMS)
-    tested.encode, tested.decode = own_encoder(name), own_decoder(name)
+    tested.encode, tested.decode = get_encoder(name), get_decoder(name)
     known = json.loads(json.dumps(tested.schema).replace('"UNRECOGNIZED", ', "").replace(', "UNRECOGNIZED"]', "]"))
     tested.values = data(known, dict(named_types(known)))
     return tested
@@ -169,7 +169,7 @@ def test_the_products_own_codecs_too(name: str, draw: st.DataObject) -> None:
 def test_the_products_own_encoder_refuses_what_the_schema_cannot_hold(changes: Named, why: str) -> None:
     record = dataclasses.replace(RECORD, **changes)
     with pytest.raises(EncodeError, match=why):
-        own_encoder("call_record")(record)
+        get_encoder("call_record")(record)
 
 
 @each_schema
@@ -320,7 +320,7 @@ def test_a_claimed_length_or_count_allocates_nothing() -> None:
 @given(draw=st.data())
 def test_unrecognized_is_refused_only_where_asked(name: str, draw: st.DataObject) -> None:
     tested = rig(name)
-    strict = compile_decoder(tested.schema, tested.classes, tested.enums, refuse_unrecognized=True)
+    strict = compile_decoder(tested.schema, tested.classes, tested.enums, reject_unrecognized=True)
     value = draw.draw(tested.values)
     raw = tested.by_fastavro(value)
     enum_fields = [f["name"] for f in tested.schema["fields"] if isinstance(f["type"], dict)]

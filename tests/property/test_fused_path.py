@@ -33,12 +33,12 @@ from epochfence.wire.codec import (
     NoLookup,
     OutputDecoder,
     encode_record,
-    registry_id,
+    parse_registry_id,
 )
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.resolve import SchemaResolver
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, TOPIC_OF_EVENT, load_schema
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, TOPIC_BY_EVENT_CLASS, load_schema
 from epochfence.wire.varint import write_long
 from tests.support.logs import doubts
 from tests.support.logs.both_paths import Arrived, BothPaths, arrived, damaged_at, live_at_random
@@ -146,7 +146,7 @@ def test_labels_in_the_other_forms_of_an_avro_map_open_the_call(labels: bytes, f
     record, both = arrived(call(labels={"a": "b"})), BothPaths(Parameters())
     both.decide(record._replace(value=record.value.removesuffix(b"\x02\x02a\x02b\x00") + labels), 5)
     both.commit()
-    assert (OUTPUTS.decision(both.decisions[0]).verdict, both.fell_back) == ("OPEN", fell_back)
+    assert (OUTPUTS.decode_decision(both.decisions[0]).verdict, both.fell_back) == ("OPEN", fell_back)
 
 
 @pytest.mark.parametrize("number", [-113, 2**62 - 1, -(2**62), 2**62, 2**63 - 1, -(2**63)])
@@ -173,7 +173,7 @@ def test_a_number_in_more_bytes_than_it_needs(zero: bytes, verdict: str) -> None
     assert record.value.endswith(b"\x00")
     both.decide(record._replace(value=record.value[:-1] + zero), 5)
     both.commit()
-    assert OUTPUTS.decision(both.decisions[0]).verdict == verdict
+    assert OUTPUTS.decode_decision(both.decisions[0]).verdict == verdict
 
 
 @pytest.mark.parametrize("count", [2**62 - 1, 2**63 - 1, -(2**63)])
@@ -182,7 +182,7 @@ def test_a_map_that_claims_more_labels_than_bytes_is_rejected(count: int) -> Non
     pair = b"\x02a\x02b\x00"
     both.decide(record._replace(value=record.value.removesuffix(b"\x02" + pair) + write_long(count) + pair), 5)
     both.commit()
-    assert OUTPUTS.decision(both.decisions[0]).reason == "UNDECODABLE"
+    assert OUTPUTS.decode_decision(both.decisions[0]).reason == "UNDECODABLE"
 
 
 @pytest.mark.once
@@ -234,7 +234,7 @@ def test_random_and_damaged_events() -> None:
     for seed in range(4):
         both = live_at_random(seed, 1_500, on_disk=seed == 3)
         assert 0 < both.fell_back < len(both.decisions) * 0.7
-        for decision in map(OUTPUTS.decision, both.decisions):
+        for decision in map(OUTPUTS.decode_decision, both.decisions):
             answer = ledgers.parse_ledger_response(decision)
             met[answer.verdict if answer else None] += 1
             met[decision.verdict, decision.reason, decision.dispatch is not None, decision.orphaned_effect] += 1
@@ -295,7 +295,7 @@ def test_the_inputs_of_an_old_history(history: Path) -> None:
         inputs = {(topic, one.offset): one for topic in topics for one in log.read(topic, *log.bounds(topic))}
         both = BothPaths(Parameters(retention_ms=2_000), number=number, facts=archive.facts, lookup=archive.lookup)
         for logged in log.read(archive.facts.decisions_topic, *log.bounds(archive.facts.decisions_topic)):
-            decision = OUTPUTS.decision(logged.value)
+            decision = OUTPUTS.decode_decision(logged.value)
             if said := inputs.get((decision.input.topic, decision.input.offset)):
                 record = Arrived(topics.index(decision.input.topic), said.key, said.value)
                 both.decide(record, said.timestamp_ms, said.offset)
@@ -312,7 +312,7 @@ def test_keys_of_each_length_are_routed_as_librdkafka_routes_them() -> None:
     for call_id in sorted(ids):
         both.decide(arrived(call(call_id=call_id)), 5)
     both.commit()
-    assert both.fell_back == sum(partition_of(call_id.encode(), 3) != 2 for call_id in ids)
+    assert both.fell_back == sum(partition_for_key(call_id.encode(), 3) != 2 for call_id in ids)
 
 
 # ---- Confluent's framing ----------------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ def told_in(variant: str, events: list[Event]) -> BothPaths:
 
 def without_checkpoints(both: BothPaths) -> list[object]:
     """The chain covers the bytes of the inputs, so it differs with their framing."""
-    return [replace(OUTPUTS.decision(value), checkpoint=None) for value in both.decisions]
+    return [replace(OUTPUTS.decode_decision(value), checkpoint=None) for value in both.decisions]
 
 
 @pytest.mark.parametrize("variant", COPIES)
@@ -349,7 +349,7 @@ def test_an_event_with_another_registered_schema_is_left_to_the_fold(variant: st
     both = told_in(variant, events)
     assert both.fell_back == len(events)
     if variant in ("foreign", "invalid"):
-        assert {OUTPUTS.decision(value).reason for value in both.decisions} == {"UNDECODABLE"}
+        assert {OUTPUTS.decode_decision(value).reason for value in both.decisions} == {"UNDECODABLE"}
     else:
         assert without_checkpoints(both) == without_checkpoints(told(events))
 
@@ -363,7 +363,7 @@ def test_an_unknown_id_is_undecodable_until_it_is_registered() -> None:
     registry.texts = texts
     both.decide(record, 5)
     both.commit()
-    assert [OUTPUTS.decision(value).reason for value in both.decisions] == ["UNDECODABLE", "NONE"]
+    assert [OUTPUTS.decode_decision(value).reason for value in both.decisions] == ["UNDECODABLE", "NONE"]
 
 
 def test_an_id_that_is_known_on_one_input_is_not_believed_on_another() -> None:
@@ -374,7 +374,7 @@ def test_an_id_that_is_known_on_one_input_is_not_believed_on_another() -> None:
     for record in (arrived(call()), arrived(timeout(1)), late, late._replace(input=arrived(compensation(2)).input)):
         both.decide(record, 5)
     both.commit()
-    assert OUTPUTS.decision(both.decisions[-1]).reason == "UNDECODABLE"
+    assert OUTPUTS.decode_decision(both.decisions[-1]).reason == "UNDECODABLE"
 
 
 def test_while_the_registry_is_down_a_known_id_is_decided_and_a_new_one_waits() -> None:
@@ -395,7 +395,7 @@ def test_while_the_registry_is_down_a_known_id_is_decided_and_a_new_one_waits() 
     for side in (both.fused, both.folded):
         assert side.task.decide(1, 0, side) == 1
     both.commit()
-    assert [OUTPUTS.decision(value).verdict for value in both.decisions] == ["OPEN", "OPEN", "COMMIT"]
+    assert [OUTPUTS.decode_decision(value).verdict for value in both.decisions] == ["OPEN", "OPEN", "COMMIT"]
     assert both.fell_back == 2
 
 
@@ -410,10 +410,10 @@ def test_a_known_id_is_read_as_schema_resolution_reads_it(variant: str) -> None:
 
     registry = RegisteredSchemas()
     for event in STORIES["cleaned up"][:4]:
-        topic, value = TOPIC_OF_EVENT[type(event)], registry.encode(event, variant)
+        topic, value = TOPIC_BY_EVENT_CLASS[type(event)], registry.encode(event, variant)
         decode = EventDecoder(topic, registry)
-        writer, reader = registry.texts[registry_id(value)], load_schema(EVENT_SCHEMAS[topic])
-        resolve = SchemaResolver(writer, reader, CLASSES, ENUMS, refuse_unrecognized=True)
+        writer, reader = registry.texts[parse_registry_id(value)], load_schema(EVENT_SCHEMAS[topic])
+        resolve = SchemaResolver(writer, reader, CLASSES, ENUMS, reject_unrecognized=True)
         for at in range(CONFLUENT_FRAME_BYTES, len(value)):
             longest_number = value[:at] + bytes([value[at] | 128]) + b"\x80" * 8 + b"\0" + value[at + 1 :]
             for damaged in (value, *damaged_at(value, at), longest_number):
@@ -422,7 +422,7 @@ def test_a_known_id_is_read_as_schema_resolution_reads_it(variant: str) -> None:
                 except DecodeError:
                     resolved, end = None, 0
                 assert decode(b"7", damaged) == (resolved if end == len(damaged) else None)
-        assert decode.registered_forms[registry_id(value)]
+        assert decode.schema_names_by_id[parse_registry_id(value)]
 
 
 # ---- the rows at a start ----------------------------------------------------------------------------------------
@@ -436,7 +436,7 @@ def assert_row_is_read_as_by_the_decoder(key: bytes, value: bytes) -> int | None
     closed_at_ms = peek_closed_at_ms(AvroReader(), key, value)
     if closed_at_ms is not None:
         try:
-            record = OUTPUTS.record(value)
+            record = OUTPUTS.decode_record(value)
         except DecodeError as error:
             raise AssertionError(f"a row that does not decode was accepted: {error}") from None
         assert (record.call_id.encode(), record.closed_at_ms, has_lingering_effect(record)) == (

@@ -19,7 +19,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.wire.compiler import compile_decoder
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint
-from epochfence.wire.own_codecs import forms, own_decoder
+from epochfence.wire.own_codecs import get_decoder, versions_by_fingerprint
 from epochfence.wire.resolve import MAX_SCHEMA_CHARACTERS, SchemaResolver
 from epochfence.wire.schemas import CLASSES, ENUMS
 from tests.support.logs.avro_data import data, named_types
@@ -133,9 +133,9 @@ def test_values_of_a_released_version_are_read_directly_and_equal_those_of_the_r
 ) -> None:
     writer = json.loads(path.read_text())
     raw = write(writer, draw.draw(data(writer, dict(named_types(writer)))))[: cut or None]
-    decode = own_decoder(forms(path.stem)[fingerprint(writer)])
+    decode = get_decoder(versions_by_fingerprint(path.stem)[fingerprint(writer)])
     try:
-        expected = resolver(writer, path.stem, refuse_unrecognized=path.stem == "tool_call")(raw, 0)
+        expected = resolver(writer, path.stem, reject_unrecognized=path.stem == "tool_call")(raw, 0)
     except DecodeError:
         with pytest.raises(DecodeError):
             decode(raw, 0)
@@ -174,9 +174,9 @@ def test_a_symbol_that_is_not_known_here_is_unrecognized_or_refused() -> None:
     raw = write(writer, value | {"cause": "PARENT_DIED"})
     assert resolver(writer, "timeout")(raw, 0)[0] == Timeout("e", "c", 1, None, Cause.UNRECOGNIZED, "s", 1)
     with pytest.raises(DecodeError, match="UNRECOGNIZED"):
-        resolver(writer, "timeout", refuse_unrecognized=True)(raw, 0)
+        resolver(writer, "timeout", reject_unrecognized=True)(raw, 0)
     known = write(writer, value | {"cause": "OPERATOR"})
-    assert resolver(writer, "timeout", refuse_unrecognized=True)(known, 0)[0].cause is Cause.OPERATOR
+    assert resolver(writer, "timeout", reject_unrecognized=True)(known, 0)[0].cause is Cause.OPERATOR
 
 
 def test_a_union_of_the_writer_is_read_as_our_plain_type_only_where_it_fits() -> None:

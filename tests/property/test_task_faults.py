@@ -22,8 +22,8 @@ from epochfence.wire.codec import (
     DecisionEncoder,
     NoLookup,
     OutputDecoder,
+    build_event_decoders,
     encode_event,
-    event_decoders,
     is_ledger_row,
 )
 from tests.support.independent.checker import check_log
@@ -53,14 +53,14 @@ class Life:
         self.task = self.start()
 
     def start(self) -> PartitionTask:
-        decoders, stored = event_decoders(NoLookup()), self.stored()
+        decoders, stored = build_event_decoders(NoLookup()), self.stored()
         recovered = Recovery(0, self.log, FACTS, self.parameters, decoders, OUTPUTS, (0,) * 4, store=stored).run()
         if recovered.rewrite is not None:
             for transaction in split_table_rewrite(recovered.rewrite):
                 for key, value in transaction:
                     self.log.write_table_row(0, key, value)
                 self.log.commit()
-        self.task = PartitionTask(0, FACTS, self.parameters, event_decoders(NoLookup()), recovered.state)
+        self.task = PartitionTask(0, FACTS, self.parameters, build_event_decoders(NoLookup()), recovered.state)
         self.offer_all()
         return self.task
 
@@ -197,7 +197,7 @@ def test_faults_change_no_decision(seed: int) -> None:
         0,
         FACTS,
         no_forgetting,
-        event_decoders(NoLookup()),
+        build_event_decoders(NoLookup()),
         TaskState(Partition(no_forgetting), RunningChain(), [0] * 4),
     )
     calm = Life(quiet, seed, no_forgetting)
@@ -213,7 +213,7 @@ def test_faults_change_no_decision(seed: int) -> None:
 def _decided(log: MemoryLog) -> list[object]:
     decisions = []
     for record in log.topics[FACTS.decisions_topic]:
-        decision = OUTPUTS.decision(record.value)
+        decision = OUTPUTS.decode_decision(record.value)
         decision.decided_at_ms = 0
         decision.checkpoint = None
         decisions.append(decision)
@@ -225,7 +225,7 @@ def test_a_table_ahead_of_the_decisions_is_refused() -> None:
     fill(log, 1, 200)
     Life(log, 1).run()
     decisions = log.topics[FACTS.decisions_topic]
-    checkpoints = [i for i, r in enumerate(decisions) if OUTPUTS.decision(r.value).checkpoint is not None]
+    checkpoints = [i for i, r in enumerate(decisions) if OUTPUTS.decode_decision(r.value).checkpoint is not None]
     del decisions[checkpoints[-2] + 1 :]
     with pytest.raises(LogError, match=r"m\.decisions\[0\]: epoch-table ends at seq \d+, and the last"):
         Life(log, 1)
@@ -238,7 +238,7 @@ def test_unsealed_inputs_are_decided_again() -> None:
     Life(log, 1).run()
     decisions = log.topics[FACTS.decisions_topic]
     decisions.pop()
-    while OUTPUTS.glance(decisions[-1].value).checkpoint is not None:
+    while OUTPUTS.peek(decisions[-1].value).checkpoint is not None:
         decisions.pop()
     there = len(decisions)
     Life(log, 1).run()
@@ -273,15 +273,15 @@ def test_damage_that_a_roll_forward_meets_is_refused(damage: str) -> None:
     if damage == "edited":
         record = decisions[middle]
         assert record.value is not None
-        said = OUTPUTS.decision(record.value)
+        said = OUTPUTS.decode_decision(record.value)
         encoder = DecisionEncoder(said.rules_version)
-        body = encoder.body(replace(said, call_seq=said.call_seq + 1, decided_at_ms=0, checkpoint=None))
-        tail = encoder.tail(said.decided_at_ms, said.checkpoint)
-        decisions[middle] = record._replace(value=encoder.value(body, tail))
+        body = encoder.encode_for_chain(replace(said, call_seq=said.call_seq + 1, decided_at_ms=0, checkpoint=None))
+        tail = encoder.encode_trailer(said.decided_at_ms, said.checkpoint)
+        decisions[middle] = record._replace(value=encoder.build_value(body, tail))
     elif damage == "missing":
         del decisions[middle]
     elif damage == "transaction missing":
-        ends = [at for at, one in enumerate(decisions) if OUTPUTS.glance(one.value).checkpoint is not None]
+        ends = [at for at, one in enumerate(decisions) if OUTPUTS.peek(one.value).checkpoint is not None]
         del decisions[ends[len(ends) // 2] + 1 : ends[len(ends) // 2 + 1] + 1]
     elif damage == "doubled":
         decisions.insert(middle, decisions[middle])

@@ -13,8 +13,8 @@ from epochfence.audit.verify import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause
-from epochfence.wire.codec import frame
-from epochfence.wire.data_files import schema_names, schema_text
+from epochfence.wire.codec import get_frame
+from epochfence.wire.data_files import read_schema_text, schema_names
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, TABLE, MemoryArchive
@@ -80,7 +80,7 @@ def test_the_first_version_refuses_a_partition_under_newer_rules_and_its_words_n
 ) -> None:
     archive = MemoryArchive()
     archive.say(call(occurred_at_ms=archive.now_ms))
-    schemas = {frame(name)[2:]: schema_text(name) for name in schema_names()}
+    schemas = {get_frame(name)[2:]: read_schema_text(name) for name in schema_names()}
     said = taken_over_by(first_version, archive, "7", 1, tmp_path, schemas)
     assert f"and had {archive.facts.decisions_topic_id} under rules 3;" in said
     assert len(archive.topics[DECISIONS]) == 1

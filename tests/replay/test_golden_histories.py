@@ -19,8 +19,8 @@ from epochfence.protocol.admission import Parameters, check_admission
 from epochfence.protocol.fold import match_row
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Cause, Reason, Verdict
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record, event_decoders
-from epochfence.wire.routing import lies_in
+from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_record
+from epochfence.wire.routing import is_in_partition
 from tests.replay.golden.record import HISTORIES as HISTORY_MAKERS
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -79,7 +79,7 @@ def test_a_log_that_the_first_version_wrote_goes_on_here(name: str, rules_versio
 def test_the_golden_history_of_every_row_has_every_row_and_every_reason_of_a_sender(name: str) -> None:
     archive = ExportSource(GOLDEN / name)
     history, facts = archive.partition(0), archive.facts
-    decoders = dict(zip(facts.input_topics, event_decoders(archive.lookup), strict=True))
+    decoders = dict(zip(facts.input_topics, build_event_decoders(archive.lookup), strict=True))
     inputs = {
         (topic, record.offset): record
         for topic in facts.input_topics
@@ -91,7 +91,7 @@ def test_the_golden_history_of_every_row_has_every_row_and_every_reason_of_a_sen
         reasons.add(decision.reason)
         record = inputs[decision.input.topic, decision.input.offset]
         event = decoders[decision.input.topic](record.key, record.value)
-        there = lies_in(0, record.key, facts.partition_count)
+        there = is_in_partition(0, record.key, facts.partition_count)
         if (
             event is not None
             and check_admission(event, record.key, there, decision.input, partition.parameters) is None
@@ -169,7 +169,7 @@ def _other_head(directory: Path) -> None:
 def _edit_the_table(directory: Path) -> None:
     def change(records: list[LogRecord]) -> None:
         index = max(i for i, record in enumerate(records) if record.key == b"escalated")
-        record = OutputDecoder(NoLookup()).record(records[index].value)
+        record = OutputDecoder(NoLookup()).decode_record(records[index].value)
         records[index] = records[index]._replace(value=encode_record(replace(record, live_epoch=7)))
 
     rewrite(directory, "epoch-table", change)

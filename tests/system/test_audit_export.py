@@ -149,7 +149,7 @@ def test_avro_libraries_read_the_files(topic: str, tmp_path: Path) -> None:
             shown["key"],
         )
     if topic == DECISIONS:
-        decided = [OutputDecoder(NoLookup()).decision(record.value) for record in archive.log.topics[topic]]
+        decided = [OutputDecoder(NoLookup()).decode_decision(record.value) for record in archive.log.topics[topic]]
         assert [(one["value"]["seq"], one["value"]["verdict"]) for one in by_fastavro] == [
             (one.seq, str(one.verdict)) for one in decided
         ]
@@ -285,7 +285,7 @@ class HalfWay(GeneratedArchive):
     def half(self) -> list[tuple[int, Decision]]:
         """The decisions up to the first of a transaction that has two more, and their offsets."""
         records = self.log.topics[DECISIONS]
-        decided = [(record.offset, OutputDecoder(NoLookup()).decision(record.value)) for record in records]
+        decided = [(record.offset, OutputDecoder(NoLookup()).decode_decision(record.value)) for record in records]
         points = [decision.checkpoint for _, decision in decided]
         cut = next(i for i in range(250, len(points)) if points[i - 1] and not points[i] and not points[i + 1])
         return decided[: cut + 1]

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import hatch_build
-from epochfence.wire.data_files import earlier_schema_names, schema_names
-from epochfence.wire.own_codecs import appending_source, decoder_source
+from epochfence.wire.data_files import legacy_schema_names, schema_names
+from epochfence.wire.own_codecs import generate_appending_source, generate_decoder_source
 from hatch_build import HOT, ROOT
 
 PACKAGE = ROOT / "processor" / "epochfence"
@@ -40,12 +40,12 @@ def test_the_compiler_reads_each_file_as_it_is_in_the_repository(compiler_input:
 
 
 def test_the_build_adds_only_the_codecs_that_an_interpreted_package_runs(compiler_input: dict[str, bytes]) -> None:
-    schemas = (*schema_names(), *earlier_schema_names())
-    codecs = [maker(schema) for schema in schemas for maker in (decoder_source, appending_source)]
+    schemas = (*schema_names(), *legacy_schema_names())
+    codecs = [maker(schema) for schema in schemas for maker in (generate_decoder_source, generate_appending_source)]
     added = compiler_input.keys() - sources_in(PACKAGE).keys()
     assert added == {f"{CODECS}{name}.py" for name in ("__init__", *(codec.name for codec in codecs))}
     for codec in codecs:
-        assert compiler_input[f"{CODECS}{codec.name}.py"].decode().endswith(codec.text())
+        assert compiler_input[f"{CODECS}{codec.name}.py"].decode().endswith(codec.render())
 
 
 def test_each_hot_pattern_names_a_file() -> None:

@@ -20,8 +20,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import NoLookup, OutputDecoder
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs.builders import call, result
 from tests.support.logs.file_log import proof_of
 
@@ -63,10 +63,10 @@ class Machine:
     def decide(self, event: Event) -> Decision:
         self._events += 1
         said = EventToAppend(
-            self._events, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), *encode_record(event, PREFIX)
+            self._events, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), *encode_record(event, PREFIX)
         )
         (decided,) = self.decider.decide([said]).decisions
-        return self._decoder.decision(decided.value)
+        return self._decoder.decode_decision(decided.value)
 
     def call(self, call_id: str = "7", **fields: Any) -> Decision:
         return self.decide(call(call_id=call_id, occurred_at_ms=self.wall_ms, **fields))
@@ -83,8 +83,8 @@ class Machine:
 
 def beside(call_id: str) -> Iterator[str]:
     """Names of other calls in its partition."""
-    number = partition_of(call_id.encode(), DEFAULT_PARTITIONS)
-    return (name for name in map(str, count(8)) if partition_of(name.encode(), DEFAULT_PARTITIONS) == number)
+    number = partition_for_key(call_id.encode(), DEFAULT_PARTITIONS)
+    return (name for name in map(str, count(8)) if partition_for_key(name.encode(), DEFAULT_PARTITIONS) == number)
 
 
 @pytest.fixture

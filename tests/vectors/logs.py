@@ -8,9 +8,9 @@ from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Timeout, ToolCa
 from epochfence.protocol.ledgers import build_ledger_request
 from epochfence.protocol.vocabulary import RULES_VERSION, Cause, Orphans, Outcome, Policy
 from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, NamedTrace, get_trace
-from epochfence.wire.codec import encode_event, frame
-from epochfence.wire.jsonl import LineError, read_event
-from epochfence.wire.routing import partition_of
+from epochfence.wire.codec import encode_event, get_frame
+from epochfence.wire.jsonl import LineError, parse_event_line
+from epochfence.wire.routing import partition_for_key
 from tests.support.logs import builders
 from tests.support.logs.builders import CALL_ID
 from tests.vectors.recorder import START_MS, Recorder, Said, said
@@ -47,7 +47,7 @@ def of_trace(trace: NamedTrace, rules_version: int = RULES_VERSION) -> Recorder 
     recorder = Recorder(name, trace.sentence, Parameters(rules_version=rules_version))
     for number, line in enumerate(trace.lines):
         try:
-            read = read_event(line, number)
+            read = parse_event_line(line, number)
         except LineError:
             return None
         timestamp_ms = START_MS + read.timestamp_ms if b"timestamp_ms" in line else None
@@ -141,8 +141,8 @@ def _undecodable() -> Recorder:
         encode_event(_call(policy=Policy.UNRECOGNIZED)),
         encode_event(_call(orphans=Orphans.UNRECOGNIZED)),
         encode_event(_timeout(1)),
-        frame("tool_call") + b"\x04\xff\xff" + good[12:],
-        frame("tool_call") + b"\xff" * 10,
+        get_frame("tool_call") + b"\x04\xff\xff" + good[12:],
+        get_frame("tool_call") + b"\xff" * 10,
     ]
     recorder = Recorder("undecodable", "Bytes that are no ToolCall are decided too; the key names the call.")
     recorder.each(*(Said("tool-calls", b"7", value) for value in bodies))
@@ -166,7 +166,7 @@ def _misrouted() -> Recorder:
 
 
 def _lies_in_2(call_id: str, count: int) -> bool:
-    return partition_of(call_id.encode(), count) == 2
+    return partition_for_key(call_id.encode(), count) == 2
 
 
 def _ill_formed() -> Recorder:

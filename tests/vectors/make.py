@@ -15,9 +15,9 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Outcome
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.simulation.traces import ALL_TRACES
-from epochfence.wire.codec import frame
-from epochfence.wire.jsonl import to_json, write_decision
-from epochfence.wire.routing import partition_of
+from epochfence.wire.codec import get_frame
+from epochfence.wire.jsonl import encode_decision_line, to_json
+from epochfence.wire.routing import partition_for_key
 from epochfence.wire.schemas import EVENT_SCHEMAS
 from tests.vectors import FOLDER
 from tests.vectors.logs import all_logs
@@ -50,7 +50,7 @@ BAD_LINES = (
 
 def files() -> Iterator[tuple[str, str]]:
     """The name of each file and what is in it."""
-    yield "schemas.json", _pretty({name: frame(name).hex() for name in FULL})
+    yield "schemas.json", _pretty({name: get_frame(name).hex() for name in FULL})
     yield "keys.jsonl", _lines(_keys())
     yield "values.jsonl", _lines(_values())
     yield "fold.jsonl", _lines(_folds())
@@ -65,7 +65,7 @@ def _keys() -> Iterator[dict[str, Any]]:
         length = number % 97
         noise = b"".join(hashlib.sha256(f"{number}/{part}".encode()).digest() for part in range(3))[:length]
         key = noise if number % 2 else f"call-{number}-№".encode()
-        partitions = {str(count): partition_of(key, count) for count in PARTITION_COUNTS}
+        partitions = {str(count): partition_for_key(key, count) for count in PARTITION_COUNTS}
         yield {"key": key.hex(), "partitions": partitions}
 
 
@@ -88,7 +88,9 @@ def _folds() -> Iterator[dict[str, Any]]:
     stories.append(("lines_that_are_no_events", list(BAD_LINES)))
     for rules_version, (name, lines) in product(range(1, RULES_VERSION + 1), stories):
         fold = LineFold(Parameters(rules_version=rules_version))
-        decided = [json.loads(write_decision(fold.decide(line.encode()), decided=False)) for line in lines]
+        decided = [
+            json.loads(encode_decision_line(fold.decide(line.encode()), include_timestamp=False)) for line in lines
+        ]
         yield {"name": name, "rules_version": rules_version, "lines": lines, "decisions": decided}
 
 

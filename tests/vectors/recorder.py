@@ -11,10 +11,17 @@ from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result
 from epochfence.protocol.partition import Partition
-from epochfence.wire.codec import CHECKPOINT_KEY, DecisionEncoder, NoLookup, OutputDecoder, encode_event, event_decoders
+from epochfence.wire.codec import (
+    CHECKPOINT_KEY,
+    DecisionEncoder,
+    NoLookup,
+    OutputDecoder,
+    build_event_decoders,
+    encode_event,
+)
 from epochfence.wire.jsonl import to_json
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 PREFIX = "epochfence."
 START_MS = 1_700_000_000_000
@@ -38,12 +45,12 @@ class Said(NamedTuple):
 def said(event: Event, *, key: bytes | None = b"call_id", timestamp_ms: int | None = None) -> Said:
     """An event as a sender of this project sends it; with another key, as none should."""
     key = event.call_id.encode() if key == b"call_id" else key
-    return Said(TOPIC_OF_EVENT[type(event)], key, encode_event(event), event, timestamp_ms)
+    return Said(TOPIC_BY_EVENT_CLASS[type(event)], key, encode_event(event), event, timestamp_ms)
 
 
 def event_json(event: Event) -> dict[str, Any]:
     """An event in the JSON form, with every field of its schema."""
-    return {"type": EVENT_SCHEMAS[TOPIC_OF_EVENT[type(event)]], **to_json(event)}
+    return {"type": EVENT_SCHEMAS[TOPIC_BY_EVENT_CLASS[type(event)]], **to_json(event)}
 
 
 def hexed(value: bytes | None) -> str | None:
@@ -85,7 +92,7 @@ class Recorder:
 
     def _taken_over(self, next_offsets: Sequence[int]) -> PartitionTask:
         state = TaskState(self._partition, self._chain, list(next_offsets), self._closed)
-        return PartitionTask(self.number, self.facts, self.parameters, event_decoders(NoLookup()), state)
+        return PartitionTask(self.number, self.facts, self.parameters, build_event_decoders(NoLookup()), state)
 
     # ---- Sink
 
@@ -154,7 +161,7 @@ class Recorder:
         records = [self._record(value, arrived, times) for value in self._values]
         checkpoint_value = dict(self._table)[CHECKPOINT_KEY]
         assert checkpoint_value is not None
-        checkpoint = self._output.checkpoint(checkpoint_value)
+        checkpoint = self._output.decode_checkpoint(checkpoint_value)
         self.transactions.append(
             {
                 "now_ms": self._now_ms,
@@ -175,10 +182,12 @@ class Recorder:
         times: dict[tuple[str, int], int],
     ) -> dict[str, Any]:
         key, value = written
-        decision = self._output.decision(value)
+        decision = self._output.decode_decision(value)
         at = (decision.input.topic.removeprefix(PREFIX), decision.input.offset)
         one = arrived.get(at)
-        body = DecisionEncoder(decision.rules_version).body(replace(decision, decided_at_ms=0, checkpoint=None))
+        body = DecisionEncoder(decision.rules_version).encode_for_chain(
+            replace(decision, decided_at_ms=0, checkpoint=None)
+        )
         came = {"input": None} if one is None else {"input": _input(one, at[1], times[at])}
         return {
             **came,
@@ -189,7 +198,7 @@ class Recorder:
         }
 
     def _entry(self, key: bytes, value: bytes | None) -> dict[str, Any]:
-        record = None if value is None else to_json(self._output.record(value))
+        record = None if value is None else to_json(self._output.decode_record(value))
         return {"key": key.hex(), "record": record, "value": hexed(value)}
 
     def as_json(self) -> dict[str, Any]:
@@ -213,7 +222,7 @@ def _input(one: Said, offset: int, timestamp_ms: int) -> dict[str, Any]:
         "offset": offset,
         "timestamp_ms": timestamp_ms,
         "key": hexed(one.key),
-        "partitions": None if one.key is None else {str(n): partition_of(one.key, n) for n in PARTITION_COUNTS},
+        "partitions": None if one.key is None else {str(n): partition_for_key(one.key, n) for n in PARTITION_COUNTS},
         "event": None if one.event is None else event_json(one.event),
         "value": hexed(one.value),
     }

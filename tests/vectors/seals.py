@@ -58,7 +58,7 @@ def _line(name: str, sentence: str, *runs: list[bytes]) -> dict[str, Any]:
     decoder, seal = OutputDecoder(NoLookup()), Seal[int](SealHead(0, bytes(32)))
     counts, is_lost = [], False
     for number, value in enumerate(values):
-        seq, checkpoint = decoder.glance(value)
+        seq, checkpoint = decoder.peek(value)
         run = seal.add(number, seq, checkpoint)
         if run and seal.missing_seq is not None:
             is_lost = True

@@ -20,7 +20,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.wire.codec import encode_body, frame
+from epochfence.wire.codec import encode_body, get_frame
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.schemas import ENUMS, load_schema
 
@@ -205,4 +205,4 @@ def _defined(node: Any) -> Iterator[dict[str, Any]]:
 
 def encoded(value: Value) -> bytes:
     """The topic's value in today's form, header and all."""
-    return frame(value.schema) + encode_body(value.schema, value.value)
+    return get_frame(value.schema) + encode_body(value.schema, value.value)

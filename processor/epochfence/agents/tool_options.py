@@ -62,7 +62,7 @@ class Undo(HasUuid):
     before: Any = None
     labels: Mapping[str, str] = field(default_factory=dict)
 
-    def _key_of_call(self) -> str:
+    def _get_call_key(self) -> str:
         return self.key
 
     @classmethod

@@ -35,7 +35,14 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision, decode_logged_decision
 from epochfence.settings import Settings
-from epochfence.wire.codec import FRAME_BYTES, EventDecoder, OutputDecoder, SchemaLookup, event_decoders, frame
+from epochfence.wire.codec import (
+    FRAME_BYTES,
+    EventDecoder,
+    OutputDecoder,
+    SchemaLookup,
+    build_event_decoders,
+    get_frame,
+)
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
@@ -135,7 +142,9 @@ class FileSource:
     def _read_extent(self, partition: int) -> Extent:
         checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
         return Extent(
-            None if checkpoint_hex is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(checkpoint_hex))
+            None
+            if checkpoint_hex is None
+            else OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex))
         )
 
     def partition(self, number: int) -> PartitionHistory:
@@ -216,7 +225,7 @@ class GapDetector:
         self._seq_range = fetch_expected_seqs(log, partition, bounds)
         self._next_seq = self._seq_range.first
         self._decoder = OutputDecoder(log.lookup)
-        self._header = frame("decision")
+        self._header = get_frame("decision")
         self.last_gap: MissingDecision | None = None
 
     def add(self, record: LogRecord) -> None:
@@ -251,7 +260,7 @@ class GapDetector:
         value = record.value or b""
         try:
             if not value.startswith(self._header):
-                decision = self._decoder.decision(value)
+                decision = self._decoder.decode_decision(value)
                 if decision.call_id.encode() != record.key:
                     return None
                 return decision.seq
@@ -351,7 +360,7 @@ def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) 
     Ties are broken by topic, so the order may differ from that of the decisions. Buffers one record per topic. Raises
     ClusterError if the cluster is unreachable.
     """
-    decoders = event_decoders(archive.lookup)
+    decoders = build_event_decoders(archive.lookup)
     topics = zip(archive.facts.input_topics, decoders, strict=True)
     streams = [_read_input_topic(archive, partition, topic, decoder, within) for topic, decoder in topics]
     return heapq.merge(*streams, key=lambda record: record.timestamp_ms)

@@ -19,7 +19,7 @@ from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import LEDGER_PREFIX, is_ledger_decision, is_ledger_request
-from epochfence.wire.codec import DecisionEncoder, OutputDecoder, encode_event, event_decoders
+from epochfence.wire.codec import DecisionEncoder, OutputDecoder, build_event_decoders, encode_event
 
 ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"
@@ -71,14 +71,14 @@ def erase_decision(decision: Decision) -> Decision:
 
 def mark_erased(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
     """Mark a decision as erased but keep its bodies. Used for a retained ledger entry whose request was erased."""
-    decision = decoder.decision(record.value)
+    decision = decoder.decode_decision(record.value)
     return _replace_decision(record, replace(decision, input=replace(decision.input, event_id=ERASED)))
 
 
 def _replace_decision(record: LogRecord, decision: Decision) -> LogRecord:
     encoder = _get_encoder()
-    body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
-    value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
+    body = encoder.encode_for_chain(replace(decision, decided_at_ms=0, checkpoint=None))
+    value = encoder.build_value(body, encoder.encode_trailer(decision.decided_at_ms, decision.checkpoint))
     return record._replace(key=decision.call_id.encode(), value=value)
 
 
@@ -127,7 +127,7 @@ class _ErasedHistory:
     def __init__(self, source: Archive, partition: int, end_offsets: Mapping[str, int]) -> None:
         self._source = source.partition(partition)
         self._end_offsets = end_offsets
-        self._event_decoders = dict(zip(source.facts.input_topics, event_decoders(source.lookup), strict=True))
+        self._event_decoders = dict(zip(source.facts.input_topics, build_event_decoders(source.lookup), strict=True))
         self._output_decoder = OutputDecoder(source.lookup)
 
     def bounds(self, topic: str) -> Bounds:
@@ -150,4 +150,4 @@ class _ErasedHistory:
         return record._replace(key=event.call_id.encode(), value=encode_event(event))
 
     def _erase_decision_record(self, record: LogRecord) -> LogRecord:
-        return _replace_decision(record, erase_decision(self._output_decoder.decision(record.value)))
+        return _replace_decision(record, erase_decision(self._output_decoder.decode_decision(record.value)))

@@ -169,7 +169,10 @@ def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRec
         records = history.read(topic, *history.bounds(topic))
     for record in (record for record in records if not is_ledger_row(record.key or b"")):
         try:
-            yield record, None if record.value is None or record.key == CHECKPOINT_KEY else decoder.record(record.value)
+            yield (
+                record,
+                None if record.value is None or record.key == CHECKPOINT_KEY else decoder.decode_record(record.value),
+            )
         except DecodeError as error:
             raise LogError(
                 f"{topic}[{partition}]@{record.offset} cannot be read ({error}): `epochfence repair` builds it again"

@@ -226,7 +226,7 @@ class _PartitionExport:
                 checkpoint_bytes = record.value
             yield record
         with suppress(DecodeError):
-            self._table_seq = OutputDecoder(self._log.lookup).checkpoint(checkpoint_bytes).seq
+            self._table_seq = OutputDecoder(self._log.lookup).decode_checkpoint(checkpoint_bytes).seq
 
     def _resolve_decision_bounds(self) -> Bounds:
         """Return the offsets to export, widened back to a transaction boundary, and set the start checkpoint."""

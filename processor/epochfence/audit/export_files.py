@@ -22,7 +22,7 @@ from epochfence.wire.codec import (
     SchemaLookup,
     ValueDecoder,
     encode_body,
-    frame,
+    get_frame,
     is_oversize,
 )
 from epochfence.wire.errors import DecodeError
@@ -229,7 +229,7 @@ class RecordEncoder:
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._is_input = topic in EVENT_SCHEMAS
         self._schemas = [
-            (write_long(branch), schema, frame(schema), ValueDecoder(schema, lookup))
+            (write_long(branch), schema, get_frame(schema), ValueDecoder(schema, lookup))
             for branch, schema in enumerate(VALUE_SCHEMAS[topic], 1)
         ]
 

@@ -32,7 +32,7 @@ from epochfence.logger import Logger
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
+from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
 log = Logger()
 
@@ -189,7 +189,7 @@ class _ExportedSchemas:
             self._schemas_by_fingerprint = {}
             for record in self._file.read(*self._file.bounds):
                 key, text = ((data or b"").decode("utf-8", "replace") for data in (record.key, record.value))
-                if is_under_its_key(key, text):
+                if matches_schema_key(key, text):
                     self._schemas_by_fingerprint[key] = text
         return self._schemas_by_fingerprint.get(fingerprint_key(fingerprint))
 

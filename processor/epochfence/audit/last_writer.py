@@ -16,7 +16,7 @@ from epochfence.audit.what_if import CAVEAT, Position
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 MAX_GHOSTS_PER_CALL = 20
 """Further ghost writes are counted but not stored."""
@@ -123,7 +123,7 @@ def last_writer_wins(
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
     if call_id is not None:
-        partition_ids = (partition_of(call_id.encode(), archive.facts.partition_count),)
+        partition_ids = (partition_for_key(call_id.encode(), archive.facts.partition_count),)
     result = LastWriterWins(archive.prefix, partition_ids, describe_missing_data(archive, partition_ids, within))
     for partition in partition_ids:
         _PartitionSimulation(partition, result, call_id).run(read_decisions(archive, partition, within))

@@ -21,7 +21,7 @@ from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
 from epochfence.text.printable import printable
-from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, event_decoders, frame, undecodable_call_id
+from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
@@ -91,7 +91,7 @@ def _read_sender_faults(source_log: Archive, partition: int, bounds: Bounds) -> 
     decoder = OutputDecoder(source_log.lookup)
     for record in read_sealed(source_log, partition, bounds):
         try:
-            if _may_be_rejection(record) and is_sender_fault(decision := decoder.decision(record.value)):
+            if _may_be_rejection(record) and is_sender_fault(decision := decoder.decode_decision(record.value)):
                 yield decision
         except (DecodeError, IndexError):
             continue
@@ -100,7 +100,7 @@ def _read_sender_faults(source_log: Archive, partition: int, bounds: Bounds) -> 
 def _may_be_rejection(record: LogRecord) -> bool:
     """Check the verdict without decoding the whole record. In Avro it follows seq, call_id and call_seq."""
     value = record.value or b""
-    if not value.startswith(frame("decision")):
+    if not value.startswith(get_frame("decision")):
         return True
     _, position = read_long(value, FRAME_BYTES)
     length, position = read_length(value, position)
@@ -110,7 +110,7 @@ def _may_be_rejection(record: LogRecord) -> bool:
 
 def _fetch_events(source_log: Archive, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
     events: dict[tuple[str, int], Event | None] = {}
-    for topic, decode in zip(source_log.facts.input_topics, event_decoders(source_log.lookup), strict=True):
+    for topic, decode in zip(source_log.facts.input_topics, build_event_decoders(source_log.lookup), strict=True):
         offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
         with suppress(AccessError, ClusterError):  # without the event, only the sender's name is missing
             for record in read_records_at(source_log.partition(partition), topic, offsets):
@@ -124,10 +124,10 @@ def _fetch_events(source_log: Archive, partition: int, decisions: list[Decision]
 
 
 def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> Iterator[RejectedInput]:
-    decode = event_decoders(log.lookup)[log.facts.input_topics.index(topic)]
+    decode = build_event_decoders(log.lookup)[log.facts.input_topics.index(topic)]
     for record in log.partition(partition).read(topic, *bounds):
         event = decode(record.key, record.value)
-        call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
+        call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         input_ref = Input(topic, partition, record.offset, record.timestamp_ms, "")
         yield RejectedInput(classify_rejection(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
 

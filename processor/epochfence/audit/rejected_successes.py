@@ -27,7 +27,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Status
 from epochfence.stories.rejections import RejectionKind
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 _MAX_CALLS_SHOWN = 20
 
@@ -210,7 +210,7 @@ def _read_call_decisions(log: Archive, successes: Sequence[RejectedSuccess]) -> 
     by_partition: dict[int, set[str]] = {}
     for success in successes:
         call_id = success.result.call_id
-        by_partition.setdefault(partition_of(call_id.encode(), log.facts.partition_count), set()).add(call_id)
+        by_partition.setdefault(partition_for_key(call_id.encode(), log.facts.partition_count), set()).add(call_id)
     first_ms = min((success.rejected.input.timestamp_ms for success in successes), default=0)
     decisions_by_call: dict[str, list[Decision]] = {}
     for partition in by_partition.keys() & log.partitions.keys():

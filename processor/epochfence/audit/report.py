@@ -29,8 +29,8 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
 from epochfence.stories import Story
-from epochfence.wire.codec import event_decoders
-from epochfence.wire.routing import key_of, partition_of
+from epochfence.wire.codec import build_event_decoders
+from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS
 
 # ---- counts over time -------------------------------------------------------------------------------------------
@@ -521,7 +521,7 @@ def add_earlier_escalations(log: Archive, report: Report) -> None:
     listed_ids = {waiting.call.call_id for waiting in report.may_stand}
     for summary in escalated.summaries:
         call_id = summary.undo_call_id or summary.call_id
-        partition = partition_of(key_of(call_id), log.facts.partition_count)
+        partition = partition_for_key(key_of(call_id), log.facts.partition_count)
         if summary.changed_at_ms < since_ms and call_id not in listed_ids and partition in report.partitions:
             report.escalated_before.append(summary)
     newest_by_tool = {summary.tool: summary for summary in report.escalated_before}
@@ -551,7 +551,7 @@ def _read_compensation_sources(log: Archive, partition: int, offsets: Sequence[i
     history = log.partition(partition)
     topic_index = INPUT_TOPICS.index("compensations")
     topic = log.facts.input_topics[topic_index]
-    decode = event_decoders(log.lookup)[topic_index]
+    decode = build_event_decoders(log.lookup)[topic_index]
     offset_set = set(offsets)
     start = max(min(offset_set), max(offset_set) - MAX_SOURCE_SCAN_OFFSETS, history.bounds(topic).earliest)
     records = [record for record in history.read(topic, start, max(offset_set) + 1) if record.offset in offset_set]

@@ -26,8 +26,8 @@ from epochfence.stories import Story
 from epochfence.stories.bodies import decode_call_arguments, format_body
 from epochfence.stories.sentences import matches_tool_name, short_tool_name
 from epochfence.text.printable import printable
-from epochfence.wire.call_uuid import uuid_of
-from epochfence.wire.codec import event_decoders
+from epochfence.wire.call_uuid import derive_call_uuid
+from epochfence.wire.codec import build_event_decoders
 
 DEFAULT_LIMIT = 50
 MAX_QUERY_CHARS = 1_000
@@ -143,7 +143,7 @@ def _scan_for_text(log: Archive, matcher: _TextMatcher, within: TimeRange) -> It
     """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event."""
     for partition in log.partitions:
         history = log.partition(partition)
-        for topic, decode in zip(log.facts.input_topics, event_decoders(log.lookup), strict=True):
+        for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
             for _, timestamp_ms, key, value in history.read(topic, *fetch_offset_bounds(history, topic, within)):
                 if value is not None and matcher.may_match(value.lower()) and (event := decode(key, value)) is not None:
                     haystack = b"\0".join(_get_searchable_fields(event)).lower()
@@ -165,7 +165,10 @@ def _scan_for_uuid(log: Archive, uuid: str, within: TimeRange) -> Iterator[tuple
     for partition in log.partitions:
         for decided in read_decisions(log, partition, within):
             dispatch = decided.decision.dispatch
-            if dispatch is not None and uuid_of(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid:
+            if (
+                dispatch is not None
+                and derive_call_uuid(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid
+            ):
                 yield decided.decision.call_id, decided.decision.input.timestamp_ms, True
 
 
@@ -186,7 +189,7 @@ def _get_searchable_fields(event: Event) -> list[bytes]:
 
 def read_tool_names(log: Archive) -> set[str]:
     topic = log.facts.input_topics[0]
-    decode = event_decoders(log.lookup)[0]
+    decode = build_event_decoders(log.lookup)[0]
     tools = set[str]()
     for partition in log.partitions:
         history = log.partition(partition)

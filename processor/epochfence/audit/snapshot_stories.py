@@ -20,7 +20,7 @@ from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
 from epochfence.protocol.conventions.relations import is_undo, parse_success_seq
 from epochfence.protocol.decisions import Decision
 from epochfence.stories import State, Story
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 
 class SnapshotEscalations(NamedTuple):
@@ -90,7 +90,7 @@ def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo:
     seq = parse_success_seq(undo.labels)
     if not seq or undo.undoes is None:
         return None
-    partition = partition_of(undo.undoes.encode(), log.facts.partition_count)
+    partition = partition_for_key(undo.undoes.encode(), log.facts.partition_count)
     with suppress(EpochfenceError):
         committed = point_lookup.fetch_decision(partition, seq)
         if committed.decision.call_id == undo.undoes and committed.decision.incarnation is not None:

@@ -23,8 +23,8 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.stories import State, Story
-from epochfence.wire.codec import OutputDecoder, event_decoders
-from epochfence.wire.routing import key_of, partition_of
+from epochfence.wire.codec import OutputDecoder, build_event_decoders
+from epochfence.wire.routing import key_of, partition_for_key
 
 MAX_CLOCK_SKEW_MS = 600_000
 """Allowed skew between brokers, which can give a decision an earlier timestamp than its event."""
@@ -145,7 +145,7 @@ def _read_unmerged(
     """
     keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
-        keys_by_partition.setdefault(partition_of(key, log.facts.partition_count), set()).add(key)
+        keys_by_partition.setdefault(partition_for_key(key, log.facts.partition_count), set()).add(key)
     summaries: list[Story] = []
     for partition in keys_by_partition.keys() & log.partitions.keys():
         decisions = list(read_decisions_by_key(log, partition, keys_by_partition[partition], since_ms))
@@ -196,7 +196,7 @@ def fetch_input_events(
     """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
     events: dict[tuple[str, int], Event | None] = {}
     input_refs = [decision.input for decision in decisions if _needs_event(decision)]
-    for topic, decode in zip(log.facts.input_topics, event_decoders(log.lookup), strict=True):
+    for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
         offsets = [input_ref.offset for input_ref in input_refs if input_ref.topic == topic]
         with suppress(AccessError):
             for record in read_records_at(log.partition(partition), topic, offsets):
@@ -224,7 +224,7 @@ def read_conversation(log: Archive, conversation: str, within: TimeRange) -> lis
         encodings.append(quote(encodings[-1], safe=":@+=,-._"))
     needles = {encoding.encode() for encoding in encodings}
     topic = log.facts.input_topics[0]
-    decode = event_decoders(log.lookup)[0]
+    decode = build_event_decoders(log.lookup)[0]
     opened_ms = dict[str, int]()
     offsets = dict[str, list[int]]()
     for partition in log.partitions:

@@ -33,9 +33,9 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.stories import Story
-from epochfence.wire.codec import OutputDecoder, event_decoders
+from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.jsonl import to_json
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 
 class Speaker(StrEnum):
@@ -228,7 +228,7 @@ def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) 
     Events sent to the wrong partition are not included. Raises ClusterError if the cluster is unreachable, LogError if
     a decision is corrupt, and UsageError for an empty time range.
     """
-    partition = partition_of(call_id.encode(), archive.facts.partition_count)
+    partition = partition_for_key(call_id.encode(), archive.facts.partition_count)
     return read_timelines(archive, partition, [call_id], within).get(call_id)
 
 
@@ -240,7 +240,7 @@ def read_timelines(
     call_id_by_key = {call_id.encode(): call_id for call_id in call_ids}
     decisions, gap = _read_call_decisions(log, partition, call_id_by_key, within)
     inputs = _read_input_records(log, history, [decision for _, decision in decisions])
-    decoders = dict(zip(log.facts.input_topics, event_decoders(log.lookup), strict=True))
+    decoders = dict(zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True))
     moments: dict[str, list[Moment]] = {}
     for record, decision in decisions:
         input_ref = decision.input
@@ -308,7 +308,7 @@ def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[
 
 def covers_full_history(log: Archive, call_id: str, within: TimeRange) -> bool:
     """Whether reading this range is guaranteed to find every decision about the call."""
-    partition = partition_of(call_id.encode(), log.facts.partition_count)
+    partition = partition_for_key(call_id.encode(), log.facts.partition_count)
     extent = log.partitions[partition]
     bounds = log.partition(partition).bounds(log.facts.decisions_topic)
     return within == ALL_TIME and extent.begins_after is None and extent.has_table and bounds.earliest == 0

@@ -83,7 +83,7 @@ from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.wire.codec import (
     EventDecoder,
     OutputDecoder,
-    event_decoders,
+    build_event_decoders,
 )
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -501,7 +501,7 @@ def verify_partitions(
     on_disk: bool = False,
 ) -> None:
     """Verify some partitions and add the result to `proof`. Raises the errors of `prove`."""
-    decoders = event_decoders(log.lookup)
+    decoders = build_event_decoders(log.lookup)
     for partition in partitions:
         _PartitionVerifier(log, partition, decoders, proof, at_rest, on_disk).run(progress)
 
@@ -768,7 +768,9 @@ class _PartitionVerifier:
         if not any(logged.decision is not None and is_marked_erased(logged.decision) for logged in transaction):
             return False
         hashed_parts = (
-            self._output_decoder.chained(logged.value, logged.decision) for logged in transaction if logged.decision
+            self._output_decoder.extract_chain_bytes(logged.value, logged.decision)
+            for logged in transaction
+            if logged.decision
         )
         return sha256(self._chain.head.decisions + b"".join(hashed_parts)).digest() != checkpoint.chain.decisions
 
@@ -882,7 +884,7 @@ class _PartitionVerifier:
 
     def _strip_unhashed_fields(self, logged: LoggedDecision, decision: Decision) -> bytes:
         """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""
-        hashed_bytes = self._output_decoder.chained(logged.value, decision)
+        hashed_bytes = self._output_decoder.extract_chain_bytes(logged.value, decision)
         decision.decided_at_ms = 0
         decision.checkpoint = None
         return hashed_bytes

@@ -100,7 +100,7 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         rows = list(self._execute("SELECT value FROM closed WHERE key = ?", call_id.encode()))
         if not rows:
             return None
-        return self._decoder.record(rows[0][0])
+        return self._decoder.decode_record(rows[0][0])
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the stored calls that closed before `before_ms`, oldest first."""

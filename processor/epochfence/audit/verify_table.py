@@ -62,7 +62,7 @@ class TableChecker:
         self.record_count = len(self._value_by_key)
         if value is not None:
             try:
-                self._checkpoint = self._decoder.checkpoint(value)
+                self._checkpoint = self._decoder.decode_checkpoint(value)
             except DecodeError as error:
                 self.readable = False
                 report(None, f"its checkpoint cannot be read: {error}", None, None, None)
@@ -116,7 +116,7 @@ class TableChecker:
     def _compare_record(self, call_id: str, value: bytes, replayed: CallRecord | None, base_seq: int) -> bool:
         """Compare one record. Returns whether that was possible."""
         try:
-            record = self._decoder.record(value)
+            record = self._decoder.decode_record(value)
         except DecodeError as error:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True

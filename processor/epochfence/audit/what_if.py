@@ -37,8 +37,8 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 from epochfence.replay.walk import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
-from epochfence.wire.codec import event_decoders
-from epochfence.wire.routing import partition_of
+from epochfence.wire.codec import build_event_decoders
+from epochfence.wire.routing import partition_for_key
 
 # ---- the change -------------------------------------------------------------------------------------------------
 
@@ -321,7 +321,7 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
     change.checked()
     affected = {position.partition for position in change.positions}
     if change.call_id is not None:
-        affected.add(partition_of(change.call_id.encode(), archive.facts.partition_count))
+        affected.add(partition_for_key(change.call_id.encode(), archive.facts.partition_count))
     partition_ids = tuple(sorted(affected or archive.partitions))
     result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
     for partition in result.partitions:
@@ -386,7 +386,9 @@ class _PartitionComparison:
         history = self._log.partition(self._partition_id)
         topics = self._topic_metadata.input_topics
         inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        self._walk = InputMatcher(self._partition_id, self._topic_metadata, inputs, event_decoders(self._log.lookup))
+        self._walk = InputMatcher(
+            self._partition_id, self._topic_metadata, inputs, build_event_decoders(self._log.lookup)
+        )
         start_checkpoint = self._log.partitions[self._partition_id].begins_after
         if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
             # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.

@@ -44,7 +44,7 @@ from epochfence.protocol.conventions.relations import TRANSACTION as TRANSACTION
 from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 OpenedState = Permit | Committed | Failed | Compensating | Compensated | Escalated
 CallState = OpenedState | Cancelled
@@ -194,7 +194,7 @@ class CallLog:
 
     async def fetch_state_at(self, call_id: str, seq: int) -> CallState | None:
         """Return the state after decision `seq`, even for an expired call. None if that decision is missing."""
-        partition = partition_of(call_id.encode(), self.connection.partition_count)
+        partition = partition_for_key(call_id.encode(), self.connection.partition_count)
         try:
             async with timeout(self.answer_timeout_ms / 1000):
                 committed = await self.connection.decision(partition, seq)
@@ -209,7 +209,7 @@ class CallLog:
 
     async def fetch_tool_call(self, call_id: str, incarnation: int) -> ToolCall:
         """Return the event that opened the call. The incarnation is that event's offset."""
-        partition = partition_of(call_id.encode(), self.connection.partition_count)
+        partition = partition_for_key(call_id.encode(), self.connection.partition_count)
         if self._cached_tool_call is not None and self._cached_tool_call[:2] == (partition, incarnation):
             # A common hit: an undo needs the event that its rollback has just fetched.
             return self._cached_tool_call[2]

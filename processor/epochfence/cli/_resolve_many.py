@@ -39,7 +39,7 @@ from epochfence.stories.causes import describe_escalation
 from epochfence.stories.closings import describe_resolution
 from epochfence.stories.commands import format_tool_option, shell_quote
 from epochfence.text.printable import printable
-from epochfence.wire.jsonl import write_decision
+from epochfence.wire.jsonl import encode_decision_line
 
 _MAX_SHOWN_ROWS = 50
 _MAX_SHOWN_IDS = 20
@@ -117,7 +117,7 @@ async def _apply_resolution(
         decision = committed.decision
         state_counts[state_after(decision)] += 1
         if request.as_json:
-            printer.print_json(write_decision(decision))
+            printer.print_json(encode_decision_line(decision))
         else:
             printer.print_text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
 

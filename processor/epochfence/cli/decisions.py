@@ -34,7 +34,7 @@ from epochfence.settings import load_settings
 from epochfence.stories import state_after
 from epochfence.stories.sentences import describe_orphan, matches_tool_name
 from epochfence.text.printable import printable
-from epochfence.wire.jsonl import write_decision
+from epochfence.wire.jsonl import encode_decision_line
 
 VERDICT_STYLES = {
     Verdict.OPEN: "cyan",
@@ -182,7 +182,7 @@ def _print_decisions(
     count = 0
     for count, committed in enumerate(stream, 1):
         if as_json:
-            line = write_decision(committed.decision)
+            line = encode_decision_line(committed.decision)
             # Splice the resume position in before the closing brace and newline.
             printer.print_json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
         else:

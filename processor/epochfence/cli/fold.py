@@ -17,7 +17,7 @@ from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.text.input import TextError
 from epochfence.text.printable import printable
-from epochfence.wire.jsonl import write_decision
+from epochfence.wire.jsonl import encode_decision_line
 
 RetentionMs = Annotated[
     int | None,
@@ -73,7 +73,7 @@ def fold(
                 line_count += 1
                 continue
             decision = line_fold.decide(line)
-            print_json(write_decision(decision, decided=False))
+            print_json(encode_decision_line(decision, include_timestamp=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if line_fold.last_error is not None:
                 problem = f"is rejected as {decision.reason}" if is_event else "is no event"

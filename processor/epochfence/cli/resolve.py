@@ -42,7 +42,7 @@ from epochfence.stories import State, state_after
 from epochfence.stories.commands import format_command
 from epochfence.text.input import read_file
 from epochfence.text.printable import printable
-from epochfence.wire.jsonl import write_decision
+from epochfence.wire.jsonl import encode_decision_line
 
 
 def register(app: typer.Typer) -> None:
@@ -207,7 +207,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
 def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
     decision = committed.decision
     if as_json:
-        LinePrinter().print_json(write_decision(decision))
+        LinePrinter().print_json(encode_decision_line(decision))
     else:
         LinePrinter().print_text(
             printable(f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}")

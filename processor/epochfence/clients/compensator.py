@@ -104,7 +104,7 @@ class CompensationRun(HasUuid):
     deadline_s: float
     attempt: int
 
-    def _key_of_call(self) -> str:
+    def _get_call_key(self) -> str:
         return self.call_idempotency_key
 
 

@@ -38,9 +38,9 @@ from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.jsonl import LineError, read_event
-from epochfence.wire.routing import key_of, partition_of
-from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.jsonl import LineError, parse_event_line
+from epochfence.wire.routing import key_of, partition_for_key
+from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 _REBALANCE_ERRORS = (
     KafkaError.REBALANCE_IN_PROGRESS,
@@ -81,7 +81,7 @@ class Partitioner:
 
     def __call__(self, call_id: str) -> int:
         """The partition of all records of this call."""
-        return partition_of(key_of(call_id), self.partition_count)
+        return partition_for_key(key_of(call_id), self.partition_count)
 
 
 class EventSerializer(Serializer):
@@ -100,10 +100,12 @@ class EventSerializer(Serializer):
         topic = None if ctx is None else _strip_topic_prefix(ctx.topic)
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         event_type = type(event)
-        if event_type not in TOPIC_OF_EVENT:
+        if event_type not in TOPIC_BY_EVENT_CLASS:
             raise SerializationError(f"expected an event or a dict, not {event_type.__name__}")
-        if topic not in (None, TOPIC_OF_EVENT[event_type]):
-            raise SerializationError(f"a {event_type.__name__} belongs in {TOPIC_OF_EVENT[event_type]}, not in {topic}")
+        if topic not in (None, TOPIC_BY_EVENT_CLASS[event_type]):
+            raise SerializationError(
+                f"a {event_type.__name__} belongs in {TOPIC_BY_EVENT_CLASS[event_type]}, not in {topic}"
+            )
         try:
             value = encode_event(event)
         except (ValueError, TypeError) as error:
@@ -124,7 +126,7 @@ class EventSerializer(Serializer):
             if isinstance(body := fields.get(name), bytes):
                 fields[name] = {"base64": base64.b64encode(body).decode()}
         try:
-            return read_event(json.dumps(fields).encode(), 0, now_ms=wall_clock_ms()).event
+            return parse_event_line(json.dumps(fields).encode(), 0, now_ms=wall_clock_ms()).event
         except (LineError, TypeError, ValueError) as error:
             raise SerializationError(str(error)) from None
 

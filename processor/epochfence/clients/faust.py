@@ -51,10 +51,10 @@ from epochfence.logger import Logger
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.settings import Settings, load_settings
 from epochfence.system.threads import run_in_thread
-from epochfence.wire.codec import FRAME_BYTES, Glance, NoLookup, OutputDecoder, encode_event, frame
+from epochfence.wire.codec import FRAME_BYTES, NoLookup, OutputDecoder, SealFields, encode_event, get_frame
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.routing import key_of, partition_of
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.routing import key_of, partition_for_key
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 with extra("faust"):
     import faust
@@ -81,9 +81,9 @@ def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | Non
     `settings` defaults to `load_settings()`. Only its topic prefix and `[kafka]` are used; the brokers come from the
     app. Raises UsageError if the app has a custom partitioner or does not use aiokafka.
     """
-    if event_type not in TOPIC_OF_EVENT:
+    if event_type not in TOPIC_BY_EVENT_CLASS:
         raise UsageError(
-            f"{event_type.__name__} is not an event. Events are {', '.join(known_type.__name__ for known_type in TOPIC_OF_EVENT)}"
+            f"{event_type.__name__} is not an event. Events are {', '.join(known_type.__name__ for known_type in TOPIC_BY_EVENT_CLASS)}"
         )
     return EventTopic(app, settings=settings or load_settings(), event_type=event_type)
 
@@ -184,7 +184,7 @@ class EventTopic(_FencedTopic):
 
     def __init__(self, app: Any, *, settings: Settings, event_type: type[Event], **kwargs: Any) -> None:
         self.event_type = event_type
-        kwargs |= {"acts": event_type in (Result, Compensation), "name": TOPIC_OF_EVENT[event_type]}
+        kwargs |= {"acts": event_type in (Result, Compensation), "name": TOPIC_BY_EVENT_CLASS[event_type]}
         kwargs |= {"key_serializer": "raw", "value_serializer": "raw"}
         super().__init__(app, settings=settings, **kwargs)
 
@@ -214,7 +214,7 @@ class EventTopic(_FencedTopic):
         """Send the message, partitioned by the pinned partition count. Raises UsageError if the topic is missing."""
         await self.declare()
         if self._partition_count is not None:
-            partition = partition_of(cast(bytes, fut.message.key), self._partition_count)
+            partition = partition_for_key(cast(bytes, fut.message.key), self._partition_count)
             fut.message = fut.message._replace(partition=partition)
         return await super().publish_message(fut, wait)
 
@@ -258,13 +258,13 @@ class DecisionsTopic(_FencedTopic):
         )
         return self.app.create_event(message.key, committed, message.headers, message)
 
-    async def glance(self, record: Any) -> Glance:
+    async def glance(self, record: Any) -> SealFields:
         """Decode only the fields needed to check a decision's seal. Raises DecodeError for any other record."""
-        return await self._decode_with_schema(record, lambda decoder: decoder.glance(record.value))
+        return await self._decode_with_schema(record, lambda decoder: decoder.peek(record.value))
 
     async def _decode_with_schema(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
         """Call `decode` with a decoder for the record's schema, retrying while the schema cannot be fetched."""
-        if (record.value or b"")[:FRAME_BYTES] == frame("decision"):
+        if (record.value or b"")[:FRAME_BYTES] == get_frame("decision"):
             return decode(self._current_schema_decoder)
         while True:
             try:

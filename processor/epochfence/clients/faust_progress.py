@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Generic, Protocol, TypeVar
 
 from epochfence.protocol.seal import Seal
-from epochfence.wire.codec import Glance
+from epochfence.wire.codec import SealFields
 
 
 class _HasOffset(Protocol):
@@ -49,7 +49,7 @@ class PartitionProgress(Generic[Record]):
         self._seal = Seal()
         self._ends_with_void = False
 
-    def add(self, record: Record, header: Glance | None) -> None:
+    def add(self, record: Record, header: SealFields | None) -> None:
         """Add the next fetched record.
 
         `header` is None for an undecodable record. It is delivered anyway, so that its decoding error stops the worker.

@@ -80,7 +80,7 @@ class ToolRun(HasUuid):
     deadline_s: float
     attempt: int
 
-    def _key_of_call(self) -> str:
+    def _get_call_key(self) -> str:
         return self.idempotency_key
 
 

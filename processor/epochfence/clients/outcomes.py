@@ -33,7 +33,7 @@ class Permit(HasUuid):
     execution_id: str
     opened_here: bool
 
-    def _key_of_call(self) -> str:
+    def _get_call_key(self) -> str:
         return self.idempotency_key
 
     @property

@@ -28,7 +28,7 @@ from epochfence.system.clock import wall_clock_ms
 from epochfence.text.input import LINE_MAX_BYTES, LineInput, TextError
 from epochfence.text.printable import printable
 from epochfence.wire.errors import EncodeError
-from epochfence.wire.jsonl import read_event
+from epochfence.wire.jsonl import parse_event_line
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file_sender import FileSender
@@ -272,7 +272,7 @@ class JsonLinesSender:
         """Send the event in one line. Raises UsageError if every processor would reject it as malformed."""
         now_ms = wall_clock_ms()
         try:
-            event = read_event(line, self._lines_read, now_ms=now_ms).event
+            event = parse_event_line(line, self._lines_read, now_ms=now_ms).event
             violation = find_fault(event, now_ms, self._parameters)
             if violation is not None and violation.reason is Reason.MALFORMED:
                 raise TextError(violation.message)

@@ -26,7 +26,7 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout, Too
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
 from epochfence.wire.codec import EventDecoder, NoLookup, encode_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 _POLL_INTERVAL_S = 0.02
 
@@ -69,7 +69,7 @@ class Participant:
         def on_delivery(error: KafkaError | None, message: Message) -> None:
             delivery_reports.append(error or DemoRecordPosition(topic, message.partition() or 0, message.offset() or 0))
 
-        topic = TOPIC_OF_EVENT[type(event)]
+        topic = TOPIC_BY_EVENT_CLASS[type(event)]
         self._producer.produce(
             topic_name(self._prefix, topic), key=event.call_id, value=encode_event(event), on_delivery=on_delivery
         )

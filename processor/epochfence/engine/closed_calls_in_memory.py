@@ -20,8 +20,8 @@ from epochfence.engine.table_writing import ChangedCall, KeyValueRow, to_changed
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import FRAME_BYTES, frame
-from epochfence.wire.own_codecs import own_decoder
+from epochfence.wire.codec import FRAME_BYTES, get_frame
+from epochfence.wire.own_codecs import get_decoder
 from epochfence.wire.varint import read_long
 
 _NO_SLOT: Final = 0
@@ -121,8 +121,8 @@ class MemoryTable:
         self._expiring_now: list[int] = []
         """The slots that `list_closed_before` returned in this transaction."""
         self._staged: list[ChangedCall] = []
-        self._frame = frame("call_record")
-        self._decode = own_decoder("call_record")
+        self._frame = get_frame("call_record")
+        self._decode = get_decoder("call_record")
 
     def iter_records(self) -> Iterator[CallRecord]:
         return (self._decode_slot(slot) for slot, body in enumerate(self._slots.bodies) if body)

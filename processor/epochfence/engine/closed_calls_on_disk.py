@@ -113,16 +113,16 @@ class StoredTable:
 
     def read_checkpoint(self) -> Checkpoint | None:
         state = self._store.get(self._state_key)
-        return None if state is None else self._decoder.checkpoint(state[8:])
+        return None if state is None else self._decoder.decode_checkpoint(state[8:])
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
         for _, value in self._store.scan(self._open_prefix, _get_prefix_end(self._open_prefix)):
-            yield self._decoder.record(value)
+            yield self._decoder.decode_record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         for key, _ in self._store.scan(self._lingering_prefix, _get_prefix_end(self._lingering_prefix)):
             value = self._store.get(self._closed_prefix + key[len(self._lingering_prefix) :])
-            if value is not None and has_lingering_effect(record := self._decoder.record(value)):
+            if value is not None and has_lingering_effect(record := self._decoder.decode_record(value)):
                 yield record
 
     def clear(self) -> None:
@@ -153,7 +153,7 @@ class StoredTable:
 
     def _stage_row(self, key: bytes, value: bytes) -> None:
         try:
-            self._stage_record(self._decoder.record(value), key, value)
+            self._stage_record(self._decoder.decode_record(value), key, value)
         except DecodeError:
             # A later row may replace this one. If none does, `iter_open_calls` raises the error.
             self._staged += ((self._open_prefix + key, value), (self._closed_prefix + key, None))
@@ -163,7 +163,7 @@ class StoredTable:
         if value is None:
             return None
         try:
-            record = self._decoder.record(value)
+            record = self._decoder.decode_record(value)
         except DecodeError as error:
             # Deleting the checkpoint makes the next startup refill the store.
             self._store.delete_range(self._state_key, _get_prefix_end(self._state_key))

@@ -157,7 +157,7 @@ class Recovery:
             seal: Seal[LogRecord] = Seal()
             last_record, sealed_runs, missing_seq = None, 0, None
             for record in self._history.read(self._topic_metadata.decisions_topic, start, bounds.high_watermark):
-                preview = self._decode_or_raise(record, self._output_decoder.glance)
+                preview = self._decode_or_raise(record, self._output_decoder.peek)
                 if seal.add(record, preview.seq, preview.checkpoint):
                     last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing_seq
             if sealed_runs > 1 or start == bounds.earliest:
@@ -168,7 +168,9 @@ class Recovery:
                     raise self._decision_gap_error(f"seq {missing_seq} is missing")
                 self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
                 return (
-                    None if last_record is None else self._decode_or_raise(last_record, self._output_decoder.decision)
+                    None
+                    if last_record is None
+                    else self._decode_or_raise(last_record, self._output_decoder.decode_decision)
                 )
         return None
 
@@ -190,7 +192,7 @@ class Recovery:
             return
         record = next(iter(self._history.read(self._topic_metadata.decisions_topic, 0, bounds.high_watermark)), None)
         if record is not None:
-            first = self._decode_or_raise(record, self._output_decoder.glance)
+            first = self._decode_or_raise(record, self._output_decoder.peek)
             if first.seq != 1:
                 raise self._decision_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
 
@@ -348,7 +350,7 @@ class Recovery:
         )
         if first is None:
             return None
-        min_seq = self._decode_or_raise(first, self._output_decoder.glance).seq - 1
+        min_seq = self._decode_or_raise(first, self._output_decoder.peek).seq - 1
         cuts = read_cut_checkpoints(
             self._history, self._topic_metadata, self._decoders[TIMEOUTS_INDEX], self._output_decoder
         )

@@ -141,7 +141,7 @@ def read_entries(
     def read_decisions(calls: list[PartialEntry], start: int) -> Iterator[Decision]:
         keys = {call.call_id.encode() for call in calls}
         for record in SealedRange(history, topic, decoder, Bounds(start, end)):
-            if record.key in keys and (decision := decoder.decision(record.value)).seq <= until_seq:
+            if record.key in keys and (decision := decoder.decode_decision(record.value)).seq <= until_seq:
                 yield decision
 
     restored: EntriesByIncarnation = {}

@@ -82,7 +82,7 @@ class TableReplayer:
         for logged in run:
             assert logged.decision is not None
             self._replay_decision(logged.decision, checkpoint)
-            self._state.chain.add_decision(self._output_decoder.chained(logged.value, logged.decision))
+            self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(logged.value, logged.decision))
         # A skipped decision may have advanced the stream time.
         if self._cut_offset is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)

@@ -87,7 +87,7 @@ class TableTopic:
             raise self._invalid_record_error(next(iter(errors_by_key.values())))
         try:
             return LoadedTable(
-                None if checkpoint_bytes is None else self._output_decoder.checkpoint(checkpoint_bytes),
+                None if checkpoint_bytes is None else self._output_decoder.decode_checkpoint(checkpoint_bytes),
                 open_records,
                 store,
             )
@@ -110,7 +110,7 @@ class TableTopic:
         if closed_at_ms is not None:
             store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
             return
-        record = self._output_decoder.record(value)
+        record = self._output_decoder.decode_record(value)
         # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
         if record.call_id != call_id:
             open_records[call_id] = record
@@ -145,7 +145,7 @@ class TableTopic:
             checkpoints = [record.value for record in records if record.key == CHECKPOINT_KEY]
             if checkpoints:
                 try:
-                    return self._output_decoder.checkpoint(checkpoints[-1]) == last
+                    return self._output_decoder.decode_checkpoint(checkpoints[-1]) == last
                 except DecodeError:  # a deleted checkpoint has no value
                     return False
         return False

@@ -15,8 +15,8 @@ from epochfence.log.interface import TABLE_MAX_LAG
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, frame
-from epochfence.wire.own_codecs import own_encoder
+from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, get_frame
+from epochfence.wire.own_codecs import get_encoder
 
 _BASE_MAX_LAG: Final = 2_000
 """The lag limit, in decisions, while transactions are small. A large flush would delay readers."""
@@ -26,8 +26,8 @@ _EARLY_FLUSH_RATIO: Final = 0.5
 """A table may be flushed at this fraction of a lag limit. Doing one per transaction keeps transactions short."""
 TABLE_IDLE_FLUSH_S: Final = 0.05
 """Idle time after which a table-only transaction is unlikely to delay a decision."""
-_FRAME: Final = frame("call_record")
-_ENCODE: Final = own_encoder("call_record")
+_FRAME: Final = get_frame("call_record")
+_ENCODE: Final = get_encoder("call_record")
 
 KeyValueRow = tuple[bytes, bytes | None]
 """(key, value). None deletes the key."""

@@ -49,9 +49,9 @@ from epochfence.stories.rejections import RejectionKind, classify_rejection, cou
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,
-    undecodable_call_id,
+    fallback_call_id,
 )
-from epochfence.wire.routing import lies_in
+from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _COMPENSATIONS: Final[int] = INPUT_TOPICS.index("compensations")
@@ -219,7 +219,7 @@ class PartitionTask:
         """
         self.blocked_by = None
         records = self.merge.take(limit)
-        tail = self._encoder.tail(now_ms, None)
+        tail = self._encoder.encode_trailer(now_ms, None)
         if self._fused is not None:
             self._fused.begin_batch()
         byte_limit = self._backlog_bytes + available_bytes
@@ -252,7 +252,7 @@ class PartitionTask:
             return False
         decision = self._fold(record, event)
         self._add_input(record)
-        self._add_decision(decision.call_id.encode(), self._encoder.body(decision), tail, sink)
+        self._add_decision(decision.call_id.encode(), self._encoder.encode_for_chain(decision), tail, sink)
         return True
 
     def _fold(self, record: InputRecord, event: Event | None) -> Decision:
@@ -264,8 +264,8 @@ class PartitionTask:
             record.timestamp_ms,
             event_id,
         )
-        is_routed_correctly = lies_in(self.partition_id, record.key, self._topic_metadata.partition_count)
-        call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
+        is_routed_correctly = is_in_partition(self.partition_id, record.key, self._topic_metadata.partition_count)
+        call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
         if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
@@ -297,7 +297,7 @@ class PartitionTask:
 
     def _write_held(self, tail: bytes, sink: Sink) -> None:
         if self._held_body is not None:
-            value = self._encoder.value(self._held_body, tail)
+            value = self._encoder.build_value(self._held_body, tail)
             self._backlog_bytes += len(value)
             self._unsealed_bytes += len(value)
             sink.write_decision(self.partition_id, self._held_key, value)
@@ -312,7 +312,9 @@ class PartitionTask:
         )
         decision = self._partition.decide_repair(source)
         self._next_offsets[input_index] = to_offset
-        self._add_decision(b"", self._encoder.body(decision), self._encoder.tail(now_ms, None), sink)
+        self._add_decision(
+            b"", self._encoder.encode_for_chain(decision), self._encoder.encode_trailer(now_ms, None), sink
+        )
 
     def configure(self, parameters: Parameters) -> None:
         """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
@@ -353,7 +355,7 @@ class PartitionTask:
     def _write_last_decision(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
         """Write the held decision with the checkpoint, and with a snapshot if one is due."""
         assert self._held_body is not None
-        tail = self._encoder.tail(now_ms, checkpoint)
+        tail = self._encoder.encode_trailer(now_ms, checkpoint)
         snapshot = None
         if self._snapshots is not None:
             self._snapshots.index.remove_expired(self._table_changes.expired)
@@ -364,7 +366,7 @@ class PartitionTask:
             self._write_held(tail, sink)
         else:
             assert isinstance(sink, SnapshotSink)
-            value = self._encoder.value(self._held_body, tail)
+            value = self._encoder.build_value(self._held_body, tail)
             self._backlog_bytes += len(value)
             sink.write_decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
         self._unsealed_bytes = 0

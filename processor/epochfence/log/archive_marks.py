@@ -20,7 +20,7 @@ from epochfence.protocol.ledgers import LEDGER_PREFIX, LedgerResponse, is_ledger
 from epochfence.protocol.records import CallRecord, cancelled
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS
 
 TIMEOUTS_INDEX = INPUT_TOPICS.index("timeouts")
@@ -75,7 +75,7 @@ def build_archive_query(partition: int, partition_count: int, now_ms: int, cut: 
     """
     call_ids = (f"{_QUERY_CALL_ID_PREFIX}{candidate}" for candidate in count())
     call_id = next(
-        candidate for candidate in call_ids if partition_of(candidate.encode(), partition_count) == partition
+        candidate for candidate in call_ids if partition_for_key(candidate.encode(), partition_count) == partition
     )
     event_id = f"archive:{now_ms}" if cut is None else _CUT_EVENT_ID_PREFIX + encode_checkpoint(cut).hex()
     return build_state_query_event(event_id, call_id, "archive", now_ms)
@@ -97,6 +97,6 @@ def read_cut_checkpoints(
             event = decode_timeout(key, value)
         if event is not None and event.event_id.startswith(_CUT_EVENT_ID_PREFIX):
             with suppress(DecodeError, ValueError):
-                cut = output_decoder.checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
+                cut = output_decoder.decode_checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
                 if cut.topic_ids(decisions_topic)[decisions_topic] == topic_metadata.decisions_topic_id:
                     yield cut

@@ -41,7 +41,7 @@ def collect_newest_by_key(records: Iterable[CommittedRecord], key: bytes) -> lis
 def decode_committed(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> CommittedDecision:
     """Decode a record of `decisions`. Raises LogError if it is malformed."""
     try:
-        decision = decoder.decision(record.value)
+        decision = decoder.decode_decision(record.value)
     except DecodeError as error:
         raise LogError(
             f"{topic}[{record.partition}]@{record.offset} is no decision: {error}. Only the processor may write there. "

@@ -27,7 +27,7 @@ def filter_sealed(records: Iterable[Record], decoder: OutputDecoder) -> Iterator
 def _feed_seal(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> list[Record]:
     """Add a record and return those that it seals. An undecodable one is passed through for the caller to report."""
     try:
-        seq, checkpoint = decoder.glance(record.value)
+        seq, checkpoint = decoder.peek(record.value)
     except DecodeError:
         return [record]
     return seal.add(record, seq, checkpoint)

@@ -56,7 +56,7 @@ class SealFilter:
         if seal is None:
             seal = self._seals[partition] = Seal()
         try:
-            seq, checkpoint = self._decoder.glance(record.value)
+            seq, checkpoint = self._decoder.peek(record.value)
         except DecodeError:
             return [record]
         sealed = seal.add(record, seq, checkpoint)

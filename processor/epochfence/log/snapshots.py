@@ -67,7 +67,7 @@ def find_newest_snapshot(
         end = start
         for record in reversed(_select_valid_snapshots(scanned, from_log_start=start == 0)):
             try:
-                snapshot = decode_snapshot(record.snapshot, decoder.glance(record.value).checkpoint)
+                snapshot = decode_snapshot(record.snapshot, decoder.peek(record.value).checkpoint)
             except DecodeError as error:
                 log.warning("a snapshot is ignored", topic=topic, offset=record.offset, why=str(error))
             else:
@@ -78,7 +78,7 @@ def find_newest_snapshot(
 
 
 def _scan_decision(record: LogRecord, decoder: OutputDecoder) -> _ScannedDecision:
-    seq, checkpoint = decoder.glance(record.value)
+    seq, checkpoint = decoder.peek(record.value)
     return _ScannedDecision(seq, checkpoint, record if isinstance(record, RecordWithSnapshot) else None)
 
 

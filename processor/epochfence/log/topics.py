@@ -9,7 +9,11 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, max_decision_bytes
-from epochfence.wire.data_files import outcomes_topic_text, published_decisions_topic_text, topic_texts
+from epochfence.wire.data_files import (
+    read_outcomes_topic_definition,
+    read_published_decisions_topic_definition,
+    read_topic_definitions,
+)
 from epochfence.wire.schemas import INPUT_TOPICS
 
 __all__ = [
@@ -95,7 +99,7 @@ class TopicSpec(_StrictModel):
 @cache
 def load_topic_specs() -> dict[str, TopicSpec]:
     """Return the specs by topic name, input topics first. Raises ValueError for a malformed file."""
-    specs = {name: TopicSpec.model_validate(yaml.safe_load(text)) for name, text in topic_texts().items()}
+    specs = {name: TopicSpec.model_validate(yaml.safe_load(text)) for name, text in read_topic_definitions().items()}
     order = (*CALL_TOPICS, SCHEMAS)
     if set(specs) != set(order) or any(spec.name != name for name, spec in specs.items()):
         raise ValueError(f"topics/ must describe exactly {', '.join(order)}, each in the file of its name")
@@ -105,13 +109,13 @@ def load_topic_specs() -> dict[str, TopicSpec]:
 @cache
 def load_outcomes_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish` writes."""
-    return TopicSpec.model_validate(yaml.safe_load(outcomes_topic_text()))
+    return TopicSpec.model_validate(yaml.safe_load(read_outcomes_topic_definition()))
 
 
 @cache
 def load_published_decisions_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish --decisions` writes."""
-    return TopicSpec.model_validate(yaml.safe_load(published_decisions_topic_text()))
+    return TopicSpec.model_validate(yaml.safe_load(read_published_decisions_topic_definition()))
 
 
 def topic_name(prefix: str, name: str) -> str:

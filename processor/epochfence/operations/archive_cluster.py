@@ -58,8 +58,8 @@ from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_event
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 log = Logger()
 
@@ -271,7 +271,7 @@ class ClusterArchiver:
 
     def _read_first_seq(self, partition: int, begin: int, end: int) -> int:
         first = next(self._log.partition(partition).read(self._topic_metadata.decisions_topic, begin, end))
-        return self._decoder.glance(first.value).seq
+        return self._decoder.peek(first.value).seq
 
     def _read_table(self, partition: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
         """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
@@ -295,13 +295,13 @@ class ClusterArchiver:
 
     def _decode_call(self, partition: int, record: LogRecord) -> CallRecord:
         try:
-            return self._decoder.record(record.value or b"")
+            return self._decoder.decode_record(record.value or b"")
         except DecodeError:
             raise self._unreadable_record_error(partition, record) from None
 
     def _decode_checkpoint(self, partition: int, record: LogRecord) -> Checkpoint | None:
         try:
-            return None if record.value is None else self._decoder.checkpoint(record.value)
+            return None if record.value is None else self._decoder.decode_checkpoint(record.value)
         except DecodeError:
             raise self._unreadable_record_error(partition, record) from None
 
@@ -347,14 +347,14 @@ class ClusterArchiver:
 
     def _send_events(self, events: list[Event]) -> list[Message]:
         return self._send(
-            (TOPIC_OF_EVENT[type(event)], event.call_id.encode(), encode_event(event)) for event in events
+            (TOPIC_BY_EVENT_CLASS[type(event)], event.call_id.encode(), encode_event(event)) for event in events
         )
 
     def _send(self, records: Iterable[tuple[str, bytes, bytes]]) -> list[Message]:
         """Produce (unprefixed topic, key, value) records and return their delivery reports."""
         reports: list[tuple[KafkaError | None, Message]] = []
         for topic, key, value in records:
-            partition = 0 if topic == SCHEMAS else partition_of(key, self._topic_metadata.partition_count)
+            partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topic_metadata.partition_count)
             produce = partial(self._producer.produce, self._log.prefix + topic, value, key, partition)
             call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
             self._producer.poll(0)

@@ -87,7 +87,7 @@ class FileArchiver:
             for row in self._log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
         ]
         newest = max(
-            (self._decoder.checkpoint(row[1]) for row in rows),
+            (self._decoder.decode_checkpoint(row[1]) for row in rows),
             key=lambda checkpoint: checkpoint.stream_time_ms,
             default=None,
         )
@@ -135,7 +135,7 @@ class FileArchiver:
     def _find_old_open_calls(self, cutoff_ms: int) -> list[str]:
         open_filter = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
         calls = (
-            self._decoder.record(row[1])
+            self._decoder.decode_record(row[1])
             for partition in self._partitions
             for row in self._log.query_table(partition, *open_filter)
         )

@@ -75,7 +75,7 @@ def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iter
     decoder = OutputDecoder(log.lookup)
     for record in read_sealed(log, partition, Bounds(start, end)):
         try:
-            checkpoint = decoder.glance(record.value).checkpoint
+            checkpoint = decoder.peek(record.value).checkpoint
         except DecodeError:
             location = f"{log.facts.decisions_topic}[{partition}]@{record.offset}"
             raise LogError(f"{location} is no decision, so it stays: `epochfence audit verify` shows more") from None

@@ -95,7 +95,7 @@ class BlockingLedgers:
             record = pending.get(log_record.key or b"")
             if record is None:
                 continue
-            decision = decoder.decision(log_record.value)
+            decision = decoder.decode_decision(log_record.value)
             response = ledgers.parse_ledger_response(decision)
             if response is not None and response.body is not None and response.state.incarnation == record.incarnation:
                 yield record, response, log_record.timestamp_ms

@@ -9,7 +9,7 @@ from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.call_uuid import uuid_of
+from epochfence.wire.call_uuid import derive_call_uuid
 
 _MAX_CALLS_SHOWN = 5
 
@@ -34,7 +34,7 @@ class CallNameMatcher:
         names = self._names_by_id.get(record.call_id, set())
         if not self._names_by_uuid:
             return names
-        return names | self._names_by_uuid.get(uuid or uuid_of(record.effective_key), set())
+        return names | self._names_by_uuid.get(uuid or derive_call_uuid(record.effective_key), set())
 
     async def fetch_calls(self, connection: Connection) -> list[CallRecord]:
         """Return the matching calls, in any state. Scans the entire epoch table."""

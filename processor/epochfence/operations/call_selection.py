@@ -23,7 +23,7 @@ from epochfence.operations.call_names import CallNameMatcher
 from epochfence.protocol.records import CallRecord
 from epochfence.stories import Story
 from epochfence.stories.causes import has_cause
-from epochfence.wire.routing import key_of, partition_of
+from epochfence.wire.routing import key_of, partition_for_key
 
 _TOKEN_PATTERN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
 
@@ -115,7 +115,7 @@ def _find_escalated(log: Archive, unresolved: Sequence[CallRecord]) -> list[Esca
     escalated.refresh()
     summaries = {summary.undo_call_id or summary.call_id: summary for summary in escalated.summaries}
     return [
-        EscalatedCall(partition_of(key_of(record.call_id), log.facts.partition_count), record, summary)
+        EscalatedCall(partition_for_key(key_of(record.call_id), log.facts.partition_count), record, summary)
         for record in unresolved
         if (summary := summaries.get(record.call_id)) is not None
     ]

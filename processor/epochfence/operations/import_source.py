@@ -74,7 +74,7 @@ class ImportSource:
         running: dict[str, Decision] = {}
         last_checkpoint: Checkpoint | None = None
         for record in self._read_decisions(partition):
-            decision = self.decoder.decision(record.value)
+            decision = self.decoder.decode_decision(record.value)
             last_checkpoint = decision.checkpoint or last_checkpoint
             if decision.status is Status.INFLIGHT:
                 running[decision.call_id] = decision
@@ -121,7 +121,9 @@ class ImportSource:
         for record in history.read(name, *history.bounds(name)):
             if topic == EPOCH_TABLE and record.key == CHECKPOINT_KEY and record.value is not None:
                 yield record._replace(
-                    value=encode_checkpoint(_replace_topic_ids(self.decoder.checkpoint(record.value), target_metadata))
+                    value=encode_checkpoint(
+                        _replace_topic_ids(self.decoder.decode_checkpoint(record.value), target_metadata)
+                    )
                 )
             else:
                 yield record
@@ -141,7 +143,7 @@ class ImportSource:
 
     def _rewrite_decision(self, value: bytes, target_metadata: TopicFacts) -> bytes:
         """Put the target's topic ids into the checkpoint, if any, at the end of an encoded decision."""
-        checkpoint = self.decoder.glance(value).checkpoint
+        checkpoint = self.decoder.peek(value).checkpoint
         if checkpoint is None:
             return value
         encode = checkpoint_encoders().get(value[2:FRAME_BYTES])

@@ -43,7 +43,7 @@ from epochfence.operations.doctor_cluster_health import require_acls
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, event_decoders
+from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, build_event_decoders
 
 
 class DeletedInputs(NamedTuple):
@@ -251,7 +251,9 @@ class ClusterRepairer:
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
         parameters = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
-        self._planner = RepairPlanner(self._topic_metadata, parameters, event_decoders(lookup), OutputDecoder(lookup))
+        self._planner = RepairPlanner(
+            self._topic_metadata, parameters, build_event_decoders(lookup), OutputDecoder(lookup)
+        )
 
     def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""

@@ -16,7 +16,7 @@ from epochfence.operations.repair import RepairPlan, RepairPlanner, select_parti
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import OutputDecoder, event_decoders
+from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _NO_GROUP_OFFSETS = (0,) * len(INPUT_TOPICS)
@@ -34,7 +34,7 @@ class FileRepairer:
         self._decoder = OutputDecoder(lookup)
         with LogFile(path, prefix=self._prefix) as log:
             self._topic_metadata = log.topic_metadata
-        self._planner = RepairPlanner(self._topic_metadata, parameters, event_decoders(lookup), self._decoder)
+        self._planner = RepairPlanner(self._topic_metadata, parameters, build_event_decoders(lookup), self._decoder)
 
     def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""

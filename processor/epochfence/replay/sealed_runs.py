@@ -32,7 +32,7 @@ class LoggedDecision(NamedTuple):
 def decode_logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision:
     """Decode a record and check its key. Raises ClusterError if the schema source is unavailable."""
     try:
-        decision = decoder.decision(record.value)
+        decision = decoder.decode_decision(record.value)
     except DecodeError as error:
         return LoggedDecision(record.offset, record.timestamp_ms, None, str(error), record)
     if record.key != decision.call_id.encode():

@@ -23,12 +23,12 @@ from epochfence.wire.codec import (
     SINGLE_OBJECT_MAGIC,
     EventDecoder,
     SchemaLookup,
-    frame,
-    undecodable_call_id,
+    fallback_call_id,
+    get_frame,
 )
-from epochfence.wire.data_files import earlier_schema_names, schema_in, schema_names
+from epochfence.wire.data_files import legacy_schema_names, schema_names, versioned_schema_name
 from epochfence.wire.fingerprint import fingerprint_key
-from epochfence.wire.routing import lies_in
+from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import EVENT_SCHEMAS
 
 _MAX_REPORTED_OFFSETS = 3
@@ -242,8 +242,8 @@ class InputMatcher:
             and not self._should_recheck(record, decision)
         ):
             event = None
-        call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
-        is_routed_correctly = lies_in(self._partition_id, record.key, self._topic_metadata.partition_count)
+        call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
+        is_routed_correctly = is_in_partition(self._partition_id, record.key, self._topic_metadata.partition_count)
         return FoldInput(topic_index, record, event, call_id, is_routed_correctly)
 
     def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
@@ -259,12 +259,12 @@ _REGISTRY_ID_SLICE = slice(1, 5)
 @cache
 def _get_input_frame(rules_version: int, topic_index: int) -> bytes:
     """Return the schema header that every processor of this rules version could decode on the topic."""
-    return frame(schema_in(rules_version, tuple(EVENT_SCHEMAS.values())[topic_index]))
+    return get_frame(versioned_schema_name(rules_version, tuple(EVENT_SCHEMAS.values())[topic_index]))
 
 
 @cache
 def _get_bundled_frames() -> frozenset[bytes]:
-    return frozenset(map(frame, (*schema_names(), *earlier_schema_names())))
+    return frozenset(map(get_frame, (*schema_names(), *legacy_schema_names())))
 
 
 def describe_unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | None:

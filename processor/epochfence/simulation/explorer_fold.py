@@ -17,7 +17,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
 from epochfence.protocol.vocabulary import Action, Kind, Outcome, Reason, Status, Verdict
 from epochfence.simulation.simulate import summarize_decision
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 _FIELDS = tuple(field.name for field in fields(CallRecord))
 
@@ -102,7 +102,7 @@ class InterningFold:
 
 def decide_and_commit(partition: Partition, event: Event) -> Decision:
     # Each event has offset 0, so an opened call has incarnation 0, and every other incarnation is wrong.
-    position = Input("epochfence." + TOPIC_OF_EVENT[type(event)], 0, 0, 0, event.event_id)
+    position = Input("epochfence." + TOPIC_BY_EVENT_CLASS[type(event)], 0, 0, 0, event.event_id)
     decision = partition.decide(event, event.call_id.encode(), event.call_id, True, position)
     partition.end_transaction(None)
     partition.commit()

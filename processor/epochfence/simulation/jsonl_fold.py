@@ -8,8 +8,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Input, Result
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason
-from epochfence.wire.jsonl import EventLine, LineError, read_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.jsonl import EventLine, LineError, parse_event_line
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 DEFAULT_PREFIX = "epochfence."
 _STATELESS_REJECTIONS = (Reason.MALFORMED, Reason.OVERSIZED, Reason.EXPIRED)
@@ -33,14 +33,14 @@ class LineFold:
         self._offset += 1
         self.last_error = None
         try:
-            parsed = read_event(line, self._offset)
+            parsed = parse_event_line(line, self._offset)
         except LineError as error:
             self.last_error = str(error)
             placeholder = Input("", 0, self._offset, 0, "")
             return self._commit(self.partition.decide(None, None, "", True, placeholder, advances_stream_time=False))
         event = self._fill_defaults(parsed)
         position = Input(
-            DEFAULT_PREFIX + TOPIC_OF_EVENT[type(event)], 0, self._offset, parsed.timestamp_ms, event.event_id
+            DEFAULT_PREFIX + TOPIC_BY_EVENT_CLASS[type(event)], 0, self._offset, parsed.timestamp_ms, event.event_id
         )
         decision = self._commit(self.partition.decide(event, event.call_id.encode(), event.call_id, True, position))
         if decision.reason in _STATELESS_REJECTIONS:
@@ -50,7 +50,7 @@ class LineFold:
 
     def _fill_defaults(self, parsed: EventLine) -> Event:
         event = parsed.event
-        if parsed.incarnation_left_out:
+        if parsed.incarnation_omitted:
             assert type(event) is Result or type(event) is Compensation
             record = self.partition.calls.get(event.call_id)
             if record is not None and record.incarnation is not None:

@@ -27,7 +27,7 @@ from epochfence.protocol.events import Compensation, Event, Input, Result, Timeo
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Action, Cause, Orphans, Outcome, Policy, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 # ---- the workload -----------------------------------------------------------------------------------------------
 # Everything is sampled up front from one seed, so the k-th execution of a call is identical under every policy. The
@@ -327,7 +327,7 @@ class _FencedPlanner:
 
     def _send(self, call: _SimulatedCall, event: Event) -> None:
         """Decide the event now and deliver the decision after DECISION_LATENCY_MS."""
-        topic = TOPIC_OF_EVENT[type(event)]
+        topic = TOPIC_BY_EVENT_CLASS[type(event)]
         position = Input(topic, 0, self._offset, self._clock.now_ms, "")
         self._offset += 1
         decision = self._partition.decide(event, call.call_id.encode(), call.call_id, True, position)

@@ -19,7 +19,7 @@ from epochfence.simulation.last_writer import NaiveWrite, has_ghost_write, run_l
 from epochfence.simulation.properties import Failure, check_properties
 from epochfence.simulation.traces import NamedTrace
 from epochfence.text.printable import printable
-from epochfence.wire.jsonl import LineError, read_event, to_json
+from epochfence.wire.jsonl import LineError, parse_event_line, to_json
 
 MAX_REPORTED_FAILURES = 5
 
@@ -58,7 +58,7 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
     offsets = [number for number, line in enumerate(trace.lines) if line]
     for number in offsets:
         try:
-            events.append(read_event(trace.lines[number], number).event)
+            events.append(parse_event_line(trace.lines[number], number).event)
         except LineError as error:
             events.append(None)
             parse_errors.append((number, str(error)))

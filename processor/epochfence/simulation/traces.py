@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from epochfence.errors import UsageError
 from epochfence.text.input import FILE_MAX_BYTES, TextError, iter_lines
-from epochfence.wire.jsonl import LineError, read_event
+from epochfence.wire.jsonl import LineError, parse_event_line
 
 _Line = dict[str, Any]
 
@@ -369,7 +369,7 @@ def _iter_parse_errors(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
         if not line:
             continue
         try:
-            read_event(line, index)
+            parse_event_line(line, index)
         except LineError as error:
             yield index + 1, str(error)
 

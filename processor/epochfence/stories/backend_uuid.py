@@ -10,7 +10,7 @@ from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kin
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import is_proxied
 from epochfence.stories.sentences import short_tool_name
-from epochfence.wire.call_uuid import uuid_of
+from epochfence.wire.call_uuid import derive_call_uuid
 
 
 def get_backend_uuid(view: CallView) -> str | None:
@@ -24,7 +24,7 @@ def get_backend_uuid(view: CallView) -> str | None:
             return None
     elif get_block_kind(view.call_id, view.tool) is not None or _never_started(view):
         return None
-    return uuid_of(view.idempotency_key)
+    return derive_call_uuid(view.idempotency_key)
 
 
 def _never_started(view: CallView) -> bool:

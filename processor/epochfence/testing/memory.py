@@ -29,8 +29,8 @@ from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.testing.endless_undos import EndlessUndoDetector
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 _CLOCK_START_MS = 1_700_000_000_000
 _WATCHDOG_DELAY_S = 0.25
@@ -178,11 +178,11 @@ class MemoryCluster:
         """
         if not self._is_reachable:
             raise ClusterError("the cluster in memory is disconnected")
-        topic = self.prefix + TOPIC_OF_EVENT[type(event)]
+        topic = self.prefix + TOPIC_BY_EVENT_CLASS[type(event)]
         size = len(event.call_id.encode()) + len(encode_event(event))
         if size > INPUT_MESSAGE_MAX_BYTES:
             raise TooLargeError(f"the event has {size:,} bytes, more than {topic} takes ({INPUT_MESSAGE_MAX_BYTES:,})")
-        partition = self._partitions[partition_of(event.call_id.encode(), self.facts.partition_count)]
+        partition = self._partitions[partition_for_key(event.call_id.encode(), self.facts.partition_count)]
         offset = partition.append(topic, event, self.now_ms())
         if isinstance(event, Compensation):
             self._endless_undo_detector.record(event)

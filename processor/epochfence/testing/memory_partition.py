@@ -26,7 +26,7 @@ from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
+from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_event
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _DECIDE_BATCH_SIZE = 1_000
@@ -51,7 +51,7 @@ class MemoryPartition:
         state = TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         snapshots = SnapshotWriter(self._restore_snapshot_entries, snapshot_interval)
         self._task = PartitionTask(
-            index, topic_metadata, parameters, event_decoders(NoLookup()), state, snapshots=snapshots
+            index, topic_metadata, parameters, build_event_decoders(NoLookup()), state, snapshots=snapshots
         )
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
         self._decoder = OutputDecoder(NoLookup())
@@ -109,7 +109,9 @@ class MemoryPartition:
             self._watchdog.observe(changes.changed.values(), now_s)
             self._watchdog.remove_expired(changes.expired)
         new_decisions = [
-            CommittedDecision(self._decoder.decision(record.value), self.index, record.offset, record.timestamp_ms)
+            CommittedDecision(
+                self._decoder.decode_decision(record.value), self.index, record.offset, record.timestamp_ms
+            )
             for record in self.log.topics[self._topic_metadata.decisions_topic][len(self.decisions) :]
         ]
         self.decisions += new_decisions

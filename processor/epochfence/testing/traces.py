@@ -23,7 +23,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.controls import Control, parse_control
 from epochfence.simulation.simulate import TraceResult, format_report, simulate
 from epochfence.simulation.traces import NamedTrace, from_chunks
-from epochfence.wire.jsonl import LineError, read_event, to_json
+from epochfence.wire.jsonl import LineError, parse_event_line, to_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +200,7 @@ class Trace:
         # names the field.
         line = json.dumps(event, ensure_ascii=False, default=lambda value: []).encode()
         try:
-            read_event(line, len(self.lines))
+            parse_event_line(line, len(self.lines))
         except LineError as error:
             raise UsageError(f"a {event_type} cannot say that: {error}") from None
         return Trace(self.name, (*self.lines, line))
@@ -208,7 +208,7 @@ class Trace:
     def _find_last_call_id(self) -> str:
         for index, line in reversed(list(enumerate(self.lines))):
             with suppress(LineError):
-                event = read_event(line, index).event
+                event = parse_event_line(line, index).event
                 if type(event) is ToolCall:
                     return event.call_id
         raise UsageError(f"the trace {self.name!r} has no call yet: begin with .call(…), or say call_id=…")

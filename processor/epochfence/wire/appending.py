@@ -15,25 +15,25 @@ _INT_MIN: Final = -(1 << 31)
 _INT_MAX: Final = (1 << 31) - 1
 
 
-def put_long(w: BytesWriter, value: i64) -> None:
+def put_long(writer: BytesWriter, value: i64) -> None:
     """Append a zigzag varint. Raises ValueError if the value exceeds 64 bits."""
-    n: i64 = (value << 1) ^ (value >> 63)
-    while n & -128:
-        w.append(u8(n & 127 | 128))
-        n = n >> 7 & 0x1FF_FFFF_FFFF_FFFF  # an unsigned shift
-    w.append(u8(n))
+    zigzag: i64 = (value << 1) ^ (value >> 63)
+    while zigzag & -128:
+        writer.append(u8(zigzag & 127 | 128))
+        zigzag = zigzag >> 7 & 0x1FF_FFFF_FFFF_FFFF  # an unsigned shift
+    writer.append(u8(zigzag))
 
 
-def put_int(w: BytesWriter, value: i64) -> None:
+def put_int(writer: BytesWriter, value: i64) -> None:
     if not _INT_MIN <= value <= _INT_MAX:
         raise EncodeError("a number does not fit in 32 bits")
-    put_long(w, value)
+    put_long(writer, value)
 
 
-def put_bytes(w: BytesWriter, value: bytes) -> None:
-    put_long(w, len(value))
-    w.write(value)
+def put_bytes(writer: BytesWriter, value: bytes) -> None:
+    put_long(writer, len(value))
+    writer.write(value)
 
 
-def put_string(w: BytesWriter, value: str) -> None:
-    put_bytes(w, value.encode())
+def put_string(writer: BytesWriter, value: str) -> None:
+    put_bytes(writer, value.encode())

@@ -10,7 +10,7 @@ from epochfence.errors import require_type
 NAMESPACE = UUID("7c1f0b5e-3a64-4d29-9e57-b2d8a41c6f03")
 
 
-def uuid_of(idempotency_key: str) -> str:
+def derive_call_uuid(idempotency_key: str) -> str:
     return str(uuid5(NAMESPACE, idempotency_key))
 
 
@@ -19,13 +19,13 @@ class HasUuid:
 
     __slots__ = ()
 
-    def _key_of_call(self) -> str:
+    def _get_call_key(self) -> str:
         raise NotImplementedError
 
     @property
     def uuid(self) -> str:
         """The idempotency key for a backend, as a dashed UUID. It is the same in every attempt and in the undo."""
-        return uuid_of(self._key_of_call())
+        return derive_call_uuid(self._get_call_key())
 
     def uuid_for(self, request: str) -> str:
         """Return a separate key for an additional request of the call or its undo, such as `uuid_for("refund")`."""

@@ -21,12 +21,18 @@ from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.wire.compiler import Encoder
-from epochfence.wire.data_files import schema_in, schema_text
+from epochfence.wire.data_files import read_schema_text, versioned_schema_name
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint
-from epochfence.wire.own_codecs import checkpoint_encoders, forms, own_decoder, own_encoder, released_shapes
+from epochfence.wire.own_codecs import (
+    checkpoint_encoders,
+    get_decoder,
+    get_encoder,
+    shapes_by_version,
+    versions_by_fingerprint,
+)
 from epochfence.wire.resolve import SchemaResolver
-from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT, load_schema
+from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS, load_schema
 from epochfence.wire.varint import read_long, write_long
 
 SINGLE_OBJECT_MAGIC: Final = b"\xc3\x01"
@@ -42,17 +48,17 @@ MAX_RECORD_BYTES: Final = 1 << 20
 They can arrive because max.message.bytes limits only the compressed batch.
 """
 
-_FIRST_TOOL_CALL, _FIRST_DECISION, _FIRST_CHECKPOINT = (
-    schema_in(1, name) for name in ("tool_call", "decision", "checkpoint")
+_TOOL_CALL_V1, _DECISION_V1, _CHECKPOINT_V1 = (
+    versioned_schema_name(1, name) for name in ("tool_call", "decision", "checkpoint")
 )
 
 CHECKPOINT_KEY: Final = b"\0checkpoint"
 """The checkpoint's key in the `epoch-table` topic. It cannot collide, since no call_id starts with NUL."""
-_LEDGER_ROWS: Final = to_table_key(LEDGER_PREFIX).encode()
+_LEDGER_KEY_PREFIX: Final = to_table_key(LEDGER_PREFIX).encode()
 
 
 def is_ledger_row(key: bytes) -> bool:
-    return key.startswith(_LEDGER_ROWS)
+    return key.startswith(_LEDGER_KEY_PREFIX)
 
 
 class SchemaLookup(Protocol):
@@ -77,12 +83,12 @@ class NoLookup:
 
 
 @cache
-def frame(schema: str) -> bytes:
+def get_frame(schema: str) -> bytes:
     """Return the single-object frame of a bundled schema."""
     return SINGLE_OBJECT_MAGIC + fingerprint(load_schema(schema))
 
 
-def registry_id(value: bytes) -> int:
+def parse_registry_id(value: bytes) -> int:
     """Return the schema id of a Confluent-framed value, otherwise NO_REGISTRY_ID."""
     if len(value) < CONFLUENT_FRAME_BYTES or value[0] != 0:
         return NO_REGISTRY_ID
@@ -91,7 +97,7 @@ def registry_id(value: bytes) -> int:
 
 def encode_body(schema: str, value: object) -> bytes:
     """Encode a value without a frame."""
-    return own_encoder(schema)(value)
+    return get_encoder(schema)(value)
 
 
 class ValueDecoder:
@@ -99,11 +105,11 @@ class ValueDecoder:
 
     def __init__(self, schema: str, lookup: SchemaLookup) -> None:
         self._schema = schema
-        self._frame = frame(schema)
-        self._own = own_decoder(schema)
+        self._frame = get_frame(schema)
+        self._current_decoder = get_decoder(schema)
         self._lookup = lookup
         self._resolvers: dict[str, SchemaResolver] = {}
-        self.registered_forms: dict[int, str] = {}
+        self.schema_names_by_id: dict[int, str] = {}
         """Registry id -> name of the equivalent bundled schema, or "" if there is none. Ids are immutable."""
 
     def decode(self, value: bytes | None) -> Any:
@@ -111,54 +117,56 @@ class ValueDecoder:
         if value is None:
             raise DecodeError("there is no value")
         if value.startswith(self._frame):
-            decoded, end = self._own(value, FRAME_BYTES)
+            decoded, end = self._current_decoder(value, FRAME_BYTES)
         else:
-            decoder, start = self._decoder_of(value)
+            decoder, start = self._select_decoder(value)
             decoded, end = decoder(value, start)
         if end != len(value):
             raise DecodeError(f"{len(value) - end} bytes are left over")
         return decoded
 
-    def written_before(self, field: str, value: bytes) -> bytes:
+    def slice_before_field(self, field: str, value: bytes) -> bytes:
         """Return the original bytes between the frame and `field`."""
-        resolver, start = self._resolver_of(value)
-        return value[start : resolver.offset_of(field, value, start)]
+        resolver, start = self._select_resolver(value)
+        return value[start : resolver.find_field_offset(field, value, start)]
 
-    def _decoder_of(self, value: bytes) -> tuple[Callable[[bytes, int], tuple[Any, int]], int]:
+    def _select_decoder(self, value: bytes) -> tuple[Callable[[bytes, int], tuple[Any, int]], int]:
         """Return the decoder for the value's schema, and the length of its frame."""
         if value[:2] == SINGLE_OBJECT_MAGIC:
-            form = forms(self._schema).get(value[2:FRAME_BYTES])
-            if form is not None:
-                return own_decoder(form), FRAME_BYTES
-        schema_id = registry_id(value)
+            schema_name = versions_by_fingerprint(self._schema).get(value[2:FRAME_BYTES])
+            if schema_name is not None:
+                return get_decoder(schema_name), FRAME_BYTES
+        schema_id = parse_registry_id(value)
         if schema_id != NO_REGISTRY_ID:
-            form = self._registered_form(schema_id)
-            if form:
-                return own_decoder(form), CONFLUENT_FRAME_BYTES
-        return self._resolver_of(value)
+            schema_name = self._match_bundled_schema(schema_id)
+            if schema_name:
+                return get_decoder(schema_name), CONFLUENT_FRAME_BYTES
+        return self._select_resolver(value)
 
-    def _registered_form(self, schema_id: int) -> str:
-        form = self.registered_forms.get(schema_id)
-        if form is None:
-            shape = self._resolver(self._lookup.by_registry_id(schema_id)).writer_shape
-            form = next((name for name, own in released_shapes(self._schema).items() if own == shape), "")
-            if len(self.registered_forms) >= _MAX_REGISTRY_IDS:
-                self.registered_forms.clear()
-            self.registered_forms[schema_id] = form
-        return form
+    def _match_bundled_schema(self, schema_id: int) -> str:
+        schema_name = self.schema_names_by_id.get(schema_id)
+        if schema_name is None:
+            shape = self._get_resolver(self._lookup.by_registry_id(schema_id)).writer_shape
+            schema_name = next(
+                (name for name, bundled_shape in shapes_by_version(self._schema).items() if bundled_shape == shape), ""
+            )
+            if len(self.schema_names_by_id) >= _MAX_REGISTRY_IDS:
+                self.schema_names_by_id.clear()
+            self.schema_names_by_id[schema_id] = schema_name
+        return schema_name
 
-    def _resolver_of(self, value: bytes) -> tuple[SchemaResolver, int]:
-        schema_id = registry_id(value)
+    def _select_resolver(self, value: bytes) -> tuple[SchemaResolver, int]:
+        schema_id = parse_registry_id(value)
         if schema_id != NO_REGISTRY_ID:
-            return self._resolver(self._lookup.by_registry_id(schema_id)), CONFLUENT_FRAME_BYTES
+            return self._get_resolver(self._lookup.by_registry_id(schema_id)), CONFLUENT_FRAME_BYTES
         if value[:2] != SINGLE_OBJECT_MAGIC or len(value) < FRAME_BYTES:
             raise DecodeError("neither single-object nor Confluent framing")
-        named = value[2:FRAME_BYTES]
-        form = forms(self._schema).get(named)
-        text = self._lookup.by_fingerprint(named) if form is None else schema_text(form)
-        return self._resolver(text), FRAME_BYTES
+        writer_fingerprint = value[2:FRAME_BYTES]
+        schema_name = versions_by_fingerprint(self._schema).get(writer_fingerprint)
+        text = self._lookup.by_fingerprint(writer_fingerprint) if schema_name is None else read_schema_text(schema_name)
+        return self._get_resolver(text), FRAME_BYTES
 
-    def _resolver(self, text: str | None) -> SchemaResolver:
+    def _get_resolver(self, text: str | None) -> SchemaResolver:
         if text is None:
             raise DecodeError("its writer's schema was not found")
         resolver = self._resolvers.get(text)
@@ -168,7 +176,7 @@ class ValueDecoder:
                 load_schema(self._schema),
                 CLASSES,
                 ENUMS,
-                refuse_unrecognized=self._schema in EVENT_SCHEMAS.values(),
+                reject_unrecognized=self._schema in EVENT_SCHEMAS.values(),
             )
             if len(self._resolvers) >= 256:
                 # Bound the cache so that a producer cannot exhaust memory with schemas.
@@ -181,15 +189,15 @@ class EventDecoder:
     """Decodes the records of one input topic."""
 
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
-        self._values = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
-        self.registered_forms = self._values.registered_forms
+        self._decoder = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
+        self.schema_names_by_id = self._decoder.schema_names_by_id
 
     def __call__(self, key: bytes | None, value: bytes | None) -> Event | None:
         """Return the event, or None if undecodable. Raises ClusterError if the schema source is unavailable."""
         if value is None or is_oversize(key, value):
             return None
         try:
-            return cast(Event, self._values.decode(value))
+            return cast(Event, self._decoder.decode(value))
         except DecodeError:
             return None
 
@@ -198,7 +206,7 @@ def is_oversize(key: bytes | None, value: bytes | None) -> bool:
     return len(key or b"") + len(value or b"") > MAX_RECORD_BYTES
 
 
-def undecodable_call_id(key: bytes | None, value: bytes | None) -> str:
+def fallback_call_id(key: bytes | None, value: bytes | None) -> str:
     """Return the call_id to report for an undecodable record: its key if usable, otherwise ""."""
     if key is None or is_oversize(key, value):
         return ""
@@ -210,13 +218,13 @@ def undecodable_call_id(key: bytes | None, value: bytes | None) -> str:
 
 def encode_event(event: Event) -> bytes:
     """Encode a framed event, with schema version 1 where possible so that older processors can read it."""
-    schema = EVENT_SCHEMAS[TOPIC_OF_EVENT[type(event)]]
+    schema = EVENT_SCHEMAS[TOPIC_BY_EVENT_CLASS[type(event)]]
     if type(event) is ToolCall and not event.labels:
-        schema = _FIRST_TOOL_CALL
-    return frame(schema) + encode_body(schema, event)
+        schema = _TOOL_CALL_V1
+    return get_frame(schema) + encode_body(schema, event)
 
 
-def _tail(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) -> bytes:
+def _encode_trailer(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) -> bytes:
     return write_long(decided_at_ms) + (b"\0" if checkpoint is None else b"\2" + encode(checkpoint))
 
 
@@ -230,51 +238,51 @@ class DecisionEncoder:
     """
 
     def __init__(self, rules_version: int = RULES_VERSION) -> None:
-        form = _FIRST_DECISION if rules_version == 1 else "decision"
-        self._encode = own_encoder(form)
-        self._frame = frame(form)
+        schema_name = _DECISION_V1 if rules_version == 1 else "decision"
+        self._encode = get_encoder(schema_name)
+        self._frame = get_frame(schema_name)
         self._encode_checkpoint = checkpoint_encoders()[self._frame[2:]]
-        self._value = BytesWriter()
+        self._buffer = BytesWriter()
 
-    def body(self, decision: Decision) -> bytes:
+    def encode_for_chain(self, decision: Decision) -> bytes:
         """Return the bytes to hash: no frame, and a zeroed trailer."""
         assert decision.decided_at_ms == 0, "the chain takes it as zero"
         assert decision.checkpoint is None, "the chain takes it as null"
         return self._encode(decision)
 
-    def tail(self, decided_at_ms: int, checkpoint: Checkpoint | None) -> bytes:
+    def encode_trailer(self, decided_at_ms: int, checkpoint: Checkpoint | None) -> bytes:
         """Encode a trailer, which the decisions of a batch can share."""
-        return _tail(decided_at_ms, checkpoint, self._encode_checkpoint)
+        return _encode_trailer(decided_at_ms, checkpoint, self._encode_checkpoint)
 
-    def value(self, body: bytes, tail: bytes) -> bytes:
+    def build_value(self, body: bytes, trailer: bytes) -> bytes:
         """Build the record value from the results of `encode_for_chain` and `encode_trailer`."""
-        value = self._value
-        value.truncate(0)
-        value.write(self._frame)
-        value.write(body)
-        value.truncate(len(value) - 2)
-        value.write(tail)
-        return value.getvalue()
+        buffer = self._buffer
+        buffer.truncate(0)
+        buffer.write(self._frame)
+        buffer.write(body)
+        buffer.truncate(len(buffer) - 2)
+        buffer.write(trailer)
+        return buffer.getvalue()
 
 
 def encode_record(record: CallRecord) -> bytes:
-    return frame("call_record") + encode_body("call_record", record)
+    return get_frame("call_record") + encode_body("call_record", record)
 
 
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     """Encode a checkpoint for `epoch-table`, in the schema version of the decision that carries it."""
-    schema = _FIRST_CHECKPOINT if checkpoint.continues is None else "checkpoint"
-    return frame(schema) + encode_body(schema, checkpoint)
+    schema = _CHECKPOINT_V1 if checkpoint.continues is None else "checkpoint"
+    return get_frame(schema) + encode_body(schema, checkpoint)
 
 
-class Glance(NamedTuple):
+class SealFields(NamedTuple):
     """The fields needed to tell whether a decision is sealed, that is, confirmed by a checkpoint."""
 
     seq: int
     checkpoint: Checkpoint | None
 
 
-_ONLY_IN_CHECKPOINTS: Final = (b"tool-calls", b"compensations")
+_CHECKPOINT_MARKERS: Final = (b"tool-calls", b"compensations")
 """A checkpoint lists every input topic, so a value that lacks one of these names has no checkpoint."""
 
 
@@ -282,50 +290,50 @@ class OutputDecoder:
     """Decodes the processor's output. Nothing else writes these topics, so a DecodeError means corruption."""
 
     def __init__(self, lookup: SchemaLookup) -> None:
-        self._known_frames = {frame("decision")}
+        self._known_frames = {get_frame("decision")}
         """Frames of the decision schemas seen so far. All have `seq` as their first field."""
         self._decisions = ValueDecoder("decision", lookup)
         self._records = ValueDecoder("call_record", lookup)
         self._checkpoints = ValueDecoder("checkpoint", lookup)
 
-    def decision(self, value: bytes | None) -> Decision:
+    def decode_decision(self, value: bytes | None) -> Decision:
         return cast(Decision, self._decisions.decode(value))
 
-    def chained(self, value: bytes, decision: Decision) -> bytes:
+    def extract_chain_bytes(self, value: bytes, decision: Decision) -> bytes:
         """Return the bytes that the writer hashed: the value without its frame, and with a zeroed trailer."""
         encode_checkpoint = checkpoint_encoders().get(value[2:FRAME_BYTES])
         if encode_checkpoint is not None:
-            tail = _tail(decision.decided_at_ms, decision.checkpoint, encode_checkpoint)
-            if value.endswith(tail):
-                return value[FRAME_BYTES : -len(tail)] + b"\0\0"
-        return self._decisions.written_before("decided_at_ms", value) + b"\0\0"
+            trailer = _encode_trailer(decision.decided_at_ms, decision.checkpoint, encode_checkpoint)
+            if value.endswith(trailer):
+                return value[FRAME_BYTES : -len(trailer)] + b"\0\0"
+        return self._decisions.slice_before_field("decided_at_ms", value) + b"\0\0"
 
-    def glance(self, value: bytes | None) -> Glance:
+    def peek(self, value: bytes | None) -> SealFields:
         """Read only a decision's seq and checkpoint, which readers need even for decisions they skip.
 
         This is ten times faster than a full decode if there is no checkpoint.
         """
-        written_with = b"" if value is None else value[:FRAME_BYTES]
+        value_frame = b"" if value is None else value[:FRAME_BYTES]
         if (
             value is not None
-            and written_with in self._known_frames
-            and not all(name in value for name in _ONLY_IN_CHECKPOINTS)
+            and value_frame in self._known_frames
+            and not all(name in value for name in _CHECKPOINT_MARKERS)
         ):
             try:
-                return Glance(read_long(value, FRAME_BYTES)[0], None)
+                return SealFields(read_long(value, FRAME_BYTES)[0], None)
             except IndexError:
                 raise DecodeError("the bytes end inside a value") from None
-        decision = self.decision(value)
-        if written_with.startswith(SINGLE_OBJECT_MAGIC):
-            self._known_frames.add(written_with)
-        return Glance(decision.seq, decision.checkpoint)
+        decision = self.decode_decision(value)
+        if value_frame.startswith(SINGLE_OBJECT_MAGIC):
+            self._known_frames.add(value_frame)
+        return SealFields(decision.seq, decision.checkpoint)
 
-    def record(self, value: bytes | None) -> CallRecord:
+    def decode_record(self, value: bytes | None) -> CallRecord:
         return cast(CallRecord, self._records.decode(value))
 
-    def checkpoint(self, value: bytes | None) -> Checkpoint:
+    def decode_checkpoint(self, value: bytes | None) -> Checkpoint:
         return cast(Checkpoint, self._checkpoints.decode(value))
 
 
-def event_decoders(lookup: SchemaLookup) -> tuple[EventDecoder, ...]:
+def build_event_decoders(lookup: SchemaLookup) -> tuple[EventDecoder, ...]:
     return tuple(EventDecoder(topic, lookup) for topic in INPUT_TOPICS)

@@ -51,7 +51,7 @@ def compile_decoder(
     classes: Mapping[str, type],
     enums: Mapping[str, type[StrEnum]],
     *,
-    refuse_unrecognized: bool = False,
+    reject_unrecognized: bool = False,
 ) -> Decoder:
     """Generate a decoder for a record schema given as parsed JSON.
 
@@ -62,7 +62,7 @@ def compile_decoder(
     Raises UnsupportedSchemaError if the schema uses an unsupported type or does not match the classes.
     """
     record = parse_record(schema)
-    return cast(Decoder, DecoderSource(record, classes, enums, refuse_unrecognized).function())
+    return cast(Decoder, DecoderSource(record, classes, enums, reject_unrecognized).build_function())
 
 
 def compile_encoder(
@@ -76,4 +76,4 @@ def compile_encoder(
     they enable NamedTuple unpacking and faster symbol lookup. Raises UnsupportedSchemaError like `compile_decoder`.
     """
     record = parse_record(schema)
-    return cast(Encoder, EncoderSource(record, classes or {}, enums or {}).function())
+    return cast(Encoder, EncoderSource(record, classes or {}, enums or {}).build_function())

@@ -8,22 +8,22 @@ from collections.abc import Mapping
 from enum import StrEnum
 
 from epochfence.wire import appending
-from epochfence.wire.compiler_write import SOME, SymbolSource
+from epochfence.wire.compiler_write import NON_NULL_TAG, BaseEncoderSource
 from epochfence.wire.errors import EncodeError, UnsupportedSchemaError
 from epochfence.wire.shapes import Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
-from epochfence.wire.source import function_name
+from epochfence.wire.source import codec_function_name
 
 
-class AppendingSource(SymbolSource):
+class AppendingEncoderSource(BaseEncoderSource):
     """Builds the source of an encoder for the `root` record type."""
 
     def __init__(self, root: Record, enums: Mapping[str, type[StrEnum]], version: str = "") -> None:
-        super().__init__(function_name("encode", root, version), enums)
-        self.functions: set[str] = set()
+        super().__init__(codec_function_name("encode", root, version), enums)
+        self.emitted_functions: set[str] = set()
         for name in ("BytesWriter", "put_long", "put_int", "put_bytes", "put_string"):
             self.bind(name, getattr(appending, name))
         self.bind("EncodeError", EncodeError)
-        self.record_function(root)
+        self.emit_record_function(root)
         with self.block(f"def {self.name}(r: {root.name}) -> bytes:"):
             self.line("w = BytesWriter()")
             with self.block("try:"):
@@ -36,28 +36,28 @@ class AppendingSource(SymbolSource):
                 self.line(f'raise EncodeError("{root.name}: a number does not fit in 64 bits") from None')
             self.line("return w.getvalue()")
 
-    def record_function(self, record: Record) -> None:
+    def emit_record_function(self, record: Record) -> None:
         """Emit `put_<Record>` once, after the functions of its nested records."""
-        if record.name in self.functions:
+        if record.name in self.emitted_functions:
             return
-        self.functions.add(record.name)
+        self.emitted_functions.add(record.name)
         for field in record.fields:
-            self.functions_within(field.shape)
+            self.emit_nested_functions(field.shape)
         with self.block(f"def put_{record.name}(w: BytesWriter, r: {record.name}) -> None:"):
             for field in record.fields:
                 self.line(f"f_{field.name} = r.{field.name}")
-                self.value(field.shape, f"f_{field.name}")
+                self.emit_value(field.shape, f"f_{field.name}")
         self.line()
         self.line()
 
-    def functions_within(self, shape: Shape) -> None:
+    def emit_nested_functions(self, shape: Shape) -> None:
         match shape:
             case Nullable() | Array() | Map():
-                self.functions_within(shape.item)
+                self.emit_nested_functions(shape.item)
             case Record():
-                self.record_function(shape)
+                self.emit_record_function(shape)
 
-    def value(self, shape: Shape, name: str) -> None:
+    def emit_value(self, shape: Shape, name: str) -> None:
         """Emit code that appends the variable `name`."""
         match shape:
             case Primitive(name="boolean"):
@@ -67,25 +67,25 @@ class AppendingSource(SymbolSource):
             case Fixed():
                 raise UnsupportedSchemaError(f"{shape.name}: no schema of ours had a fixed type yet")
             case Enum():
-                self.line(f"w.write({self.symbols(shape, b'')}[{name}])")
+                self.line(f"w.write({self.bind_symbol_table(shape, b'')}[{name}])")
             case Nullable(item=Enum() as item):
-                self.line(f"w.write({self.symbols(item, SOME)}[{name}])")
+                self.line(f"w.write({self.bind_symbol_table(item, NON_NULL_TAG)}[{name}])")
             case Nullable():
                 with self.block(f"if {name} is None:"):
                     self.line("w.append(0)")
                 with self.block("else:"):
                     self.line("w.append(2)")
-                    self.value(shape.item, name)
+                    self.emit_value(shape.item, name)
             case Array():
                 with self.block(f"if {name}:"):
                     self.line(f"put_long(w, len({name}))")
                     with self.block(f"for item_{name} in {name}:"):
-                        self.value(shape.item, f"item_{name}")
+                        self.emit_value(shape.item, f"item_{name}")
                 self.line("w.append(0)")
             case Map():
                 with self.block(f"if {name}:"):
                     self.line(f"put_long(w, len({name}))")
                     with self.block(f"for key_{name}, item_{name} in {name}.items():"):
                         self.line(f"put_string(w, key_{name})")
-                        self.value(shape.item, f"item_{name}")
+                        self.emit_value(shape.item, f"item_{name}")
                 self.line("w.append(0)")

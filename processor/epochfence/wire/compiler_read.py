@@ -24,12 +24,12 @@ from epochfence.wire.shapes import (
     Primitive,
     Record,
     Shape,
-    annotation,
-    enum_members,
-    min_size,
-    record_class,
+    get_enum_members,
+    get_record_class,
+    min_encoded_size,
+    to_annotation,
 )
-from epochfence.wire.source import SourceBuilder, function_name
+from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
 class DecoderSource(SourceBuilder):
@@ -40,81 +40,81 @@ class DecoderSource(SourceBuilder):
         root: Record,
         classes: Mapping[str, type],
         enums: Mapping[str, type[StrEnum]],
-        refuse_unrecognized: bool,
+        reject_unrecognized: bool,
         version: str = "",
     ) -> None:
         """`version` is set for a legacy schema, whose missing fields take their class defaults."""
-        super().__init__(function_name("decode", root, version))
+        super().__init__(codec_function_name("decode", root, version))
         self.classes = classes
         self.enums = enums
-        self.refuse_unrecognized = refuse_unrecognized
-        self.earlier = bool(version)
-        self.functions: set[str] = set()
-        self.tables: dict[str, tuple[str, str]] = {}
+        self.reject_unrecognized = reject_unrecognized
+        self.is_legacy = bool(version)
+        self.emitted_functions: set[str] = set()
+        self.table_names_by_enum: dict[str, tuple[str, str]] = {}
         for name in ("ONE_BYTE", "read_long", "read_int", "read_length", "read_branch"):
             self.bind(name, getattr(varint, name))
         for helper in (read_symbol, check_count, check_block_end, bad_boolean, DecodeError):
             self.bind(helper.__name__, helper)
         self.bind("new_tuple", tuple.__new__)
-        self.entry(root)
+        self.emit_entry_point(root)
 
-    def entry(self, root: Record) -> None:
-        self.record_functions(root)
+    def emit_entry_point(self, root: Record) -> None:
+        self.emit_record_functions(root)
         with self.block(f"def {self.name}(b: bytes, i: int) -> tuple[{root.name}, int]:"):
             with self.block("try:"):
-                self.fields(root, "")
+                self.emit_fields(root, "")
             with self.block("except IndexError:"):
                 self.line(f'raise DecodeError("{root.name}: the bytes end inside a value") from None')
             with self.block("except UnicodeDecodeError:"):
                 self.line(f'raise DecodeError("{root.name}: a string is not UTF-8") from None')
             with self.block("if i > len(b):"):
                 self.line(f'raise DecodeError("{root.name}: the bytes end inside a value")')
-            self.construction(root, "", "return ", ", i")
+            self.emit_constructor(root, "", "return ", ", i")
 
-    def record_functions(self, shape: Shape, inlined: bool = True) -> None:
+    def emit_record_functions(self, shape: Shape, inlined: bool = True) -> None:
         """Emit a function for each nullable or repeated record. Other records are inlined."""
         match shape:
             case Nullable() | Array() | Map():
-                self.record_functions(shape.item, inlined=False)
+                self.emit_record_functions(shape.item, inlined=False)
             case Record():
                 for field in shape.fields:
-                    self.record_functions(field.shape)
-                if not inlined and shape.name not in self.functions:
-                    self.functions.add(shape.name)
+                    self.emit_record_functions(field.shape)
+                if not inlined and shape.name not in self.emitted_functions:
+                    self.emitted_functions.add(shape.name)
                     with self.block(f"def read_{shape.name}_record(b: bytes, i: int) -> tuple[{shape.name}, int]:"):
-                        self.fields(shape, "")
-                        self.construction(shape, "", "return ", ", i")
+                        self.emit_fields(shape, "")
+                        self.emit_constructor(shape, "", "return ", ", i")
                     self.line()
                     self.line()
 
-    def fields(self, record: Record, prefix: str) -> None:
+    def emit_fields(self, record: Record, prefix: str) -> None:
         """Emit code that reads each field into a local, such as `f_input__offset` for `input.offset`."""
         for field in record.fields:
             self.line(f"# {prefix.replace('__', '.')}{field.name}")
             if isinstance(field.shape, Record):
                 path = f"{prefix}{field.name}__"
-                self.fields(field.shape, path)
-                self.construction(field.shape, path, f"f_{prefix}{field.name} = ", "")
+                self.emit_fields(field.shape, path)
+                self.emit_constructor(field.shape, path, f"f_{prefix}{field.name} = ", "")
             else:
-                self.value(field.shape, f"f_{prefix}{field.name}")
+                self.emit_value(field.shape, f"f_{prefix}{field.name}")
 
-    def construction(self, record: Record, prefix: str, before: str, after: str) -> None:
+    def emit_constructor(self, record: Record, prefix: str, before: str, after: str) -> None:
         """Emit the record's constructor call, between the code fragments `before` and `after`."""
-        cls = record_class(record, self.classes, earlier=self.earlier)
+        cls = get_record_class(record, self.classes, is_legacy=self.is_legacy)
         opening, closing = f"{self.bind(record.name, cls)}(", ")"
-        if self.earlier and dataclasses.is_dataclass(cls):
+        if self.is_legacy and dataclasses.is_dataclass(cls):
             with self.block(f"{before}{opening}"):
-                self.listed(f"{field.name}=f_{prefix}{field.name}" for field in record.fields)
+                self.comma_lines(f"{field.name}=f_{prefix}{field.name}" for field in record.fields)
             self.line(f"{closing}{after}")
             return
         if cls.__bases__ == (tuple,) and hasattr(cls, "_fields"):
             # Call tuple.__new__ directly to skip the NamedTuple's Python-level constructor.
             opening, closing = f"new_tuple({opening[:-1]}, (", "))"
         with self.block(f"{before}{opening}"):
-            self.listed(f"f_{prefix}{field.name}" for field in record.fields)
+            self.comma_lines(f"f_{prefix}{field.name}" for field in record.fields)
         self.line(f"{closing}{after}")
 
-    def value(self, shape: Shape, target: str) -> None:
+    def emit_value(self, shape: Shape, target: str) -> None:
         match shape:
             case Primitive():
                 # Each Avro primitive has an emitter method of the same name.
@@ -123,27 +123,27 @@ class DecoderSource(SourceBuilder):
                 self.line(f"{target} = b[i : i + {shape.size}]")
                 self.line(f"i += {shape.size}")
             case Enum():
-                self.enum(shape, target)
+                self.emit_enum(shape, target)
             case Nullable():
-                self.nullable(shape.item, target)
+                self.emit_nullable(shape.item, target)
             case Array():
-                self.array(shape.item, target)
+                self.emit_array(shape.item, target)
             case Map():
-                self.map(shape.item, target)
+                self.emit_map(shape.item, target)
             case Record():
                 self.line(f"{target}, i = read_{shape.name}_record(b, i)")
 
     def string(self, target: str) -> None:
-        self.length()
+        self.emit_length()
         self.line(f"{target} = b[i:end].decode()")
         self.line("i = end")
 
     def bytes(self, target: str) -> None:
-        self.length()
+        self.emit_length()
         self.line(f"{target} = b[i:end]")
         self.line("i = end")
 
-    def length(self) -> None:
+    def emit_length(self) -> None:
         self.line("n = b[i]")
         with self.block("if n & 129:  # negative, or more than one byte"):
             self.line("n, i = read_length(b, i)")
@@ -153,12 +153,12 @@ class DecoderSource(SourceBuilder):
             self.line("end = i + (n >> 1)")
 
     def long(self, target: str) -> None:
-        self.number(target, "read_long")
+        self.emit_varint(target, "read_long")
 
     def int(self, target: str) -> None:
-        self.number(target, "read_int")
+        self.emit_varint(target, "read_int")
 
-    def number(self, target: str, reader: str) -> None:
+    def emit_varint(self, target: str, reader: str) -> None:
         self.line(f"{target} = ONE_BYTE[b[i]]")
         with self.block(f"if {target} is None:"):
             self.line(f"{target}, i = {reader}(b, i)")
@@ -172,95 +172,95 @@ class DecoderSource(SourceBuilder):
         self.line(f"{target} = n == 1")
         self.line("i += 1")
 
-    def enum(self, enum: Enum, target: str) -> None:
-        members = enum_members(enum, self.enums)
-        if self.refuse_unrecognized:
+    def emit_enum(self, enum: Enum, target: str) -> None:
+        members = get_enum_members(enum, self.enums)
+        if self.reject_unrecognized:
             members = tuple(
                 None if symbol == UNRECOGNIZED else member for symbol, member in zip(enum.symbols, members, strict=True)
             )
         elif None in members:
             raise UnsupportedSchemaError(f"{self.enums[enum.name].__name__} lacks the symbol {UNRECOGNIZED}")
-        if enum.name not in self.tables:
+        if enum.name not in self.table_names_by_enum:
             # Only the indexes 0 to 63 fit in one zigzag byte.
-            one_byte = {number << 1: member for number, member in enumerate(members[:64])}
-            table = self.bind(enum.name.upper(), tuple(map(one_byte.get, range(256))))
-            self.tables[enum.name] = table, self.bind(f"{table}_SYMBOLS", members)
-        table, symbols = self.tables[enum.name]
+            members_by_byte = {index << 1: member for index, member in enumerate(members[:64])}
+            table = self.bind(enum.name.upper(), tuple(map(members_by_byte.get, range(256))))
+            self.table_names_by_enum[enum.name] = table, self.bind(f"{table}_SYMBOLS", members)
+        table, symbols = self.table_names_by_enum[enum.name]
         self.line(f"{target} = {table}[b[i]]")
         with self.block(f"if {target} is None:"):
             self.line(f"{target}, i = read_symbol(b, i, {symbols})")
         with self.block("else:"):
             self.line("i += 1")
 
-    def nullable(self, item: Shape, target: str) -> None:
+    def emit_nullable(self, item: Shape, target: str) -> None:
         self.line("n = b[i]")
         with self.block("if n & 253:  # neither 0 nor 2, the branches in one byte"):
             self.line("n, i = read_branch(b, i)")
         with self.block("else:"):
             self.line("i += 1")
-        self.line(f"{target}: {annotation(item)} | None = None")
+        self.line(f"{target}: {to_annotation(item)} | None = None")
         with self.block("if n:"):
-            self.value(item, target)
+            self.emit_value(item, target)
 
-    def array(self, item: Shape, target: str) -> None:
+    def emit_array(self, item: Shape, target: str) -> None:
         items, item_name = f"items_{target}", f"item_{target}"
-        self.line(f"{items}: list[{annotation(item)}] = []")
-        with self.items([item], target):
-            self.value(item, item_name)
+        self.line(f"{items}: list[{to_annotation(item)}] = []")
+        with self.item_loop([item], target):
+            self.emit_value(item, item_name)
             self.line(f"{items}.append({item_name})")
         self.line(f"{target} = tuple({items})")
 
-    def map(self, item: Shape, target: str) -> None:
+    def emit_map(self, item: Shape, target: str) -> None:
         """Emit code that reads a map. For duplicate keys the last value wins, as in other Avro libraries."""
         key, item_name = f"key_{target}", f"item_{target}"
-        self.line(f"{target}: dict[str, {annotation(item)}] = {{}}")
-        with self.items([Primitive("string"), item], target):
+        self.line(f"{target}: dict[str, {to_annotation(item)}] = {{}}")
+        with self.item_loop([Primitive("string"), item], target):
             self.string(key)
-            self.value(item, item_name)
+            self.emit_value(item, item_name)
             self.line(f"{target}[{key}] = {item_name}")
 
     @contextmanager
-    def items(self, parts: list[Shape], target: str) -> Iterator[None]:
+    def item_loop(self, parts: list[Shape], target: str) -> Iterator[None]:
         """Emit the loops over an array's or map's blocks. The `with` body emits the code for one item of `parts`."""
-        left, block_end = f"left_{target}", f"end_{target}"
+        count, block_end = f"left_{target}", f"end_{target}"
         with self.block("while True:"):
-            self.line(f"{left}, i = read_long(b, i)")
-            with self.block(f"if {left} == 0:"):
+            self.line(f"{count}, i = read_long(b, i)")
+            with self.block(f"if {count} == 0:"):
                 self.line("break")
             self.line(f"{block_end}: int | None = None")
-            with self.block(f"if {left} < 0:  # the block's size in bytes follows"):
-                self.line(f"{left} = -{left}")
+            with self.block(f"if {count} < 0:  # the block's size in bytes follows"):
+                self.line(f"{count} = -{count}")
                 self.line("n, i = read_length(b, i)")
                 self.line(f"{block_end} = i + n")
-            self.line(f"check_count({left}, {sum(map(min_size, parts))}, b, i)")
-            with self.block(f"for _ in range({left}):"):
+            self.line(f"check_count({count}, {sum(map(min_encoded_size, parts))}, b, i)")
+            with self.block(f"for _ in range({count}):"):
                 yield
             with self.block(f"if {block_end} is not None:"):
                 self.line(f"check_block_end({block_end}, i)")
 
 
-def read_symbol(b: bytes, i: int, members: tuple[StrEnum | None, ...]) -> tuple[Any, int]:
+def read_symbol(buffer: bytes, offset: int, members: tuple[StrEnum | None, ...]) -> tuple[Any, int]:
     """Slow path for an enum index that is multi-byte, out of range or rejected."""
-    n, after = varint.read_int(b, i)
-    if not 0 <= n < len(members):
-        raise DecodeError(f"the enum at byte {i} has no such symbol")
-    member = members[n]
+    index, next_offset = varint.read_int(buffer, offset)
+    if not 0 <= index < len(members):
+        raise DecodeError(f"the enum at byte {offset} has no such symbol")
+    member = members[index]
     if member is None:
-        raise DecodeError(f"the enum at byte {i} says {UNRECOGNIZED}")
-    return member, after
+        raise DecodeError(f"the enum at byte {offset} says {UNRECOGNIZED}")
+    return member, next_offset
 
 
-def check_count(count: int, item_size: int, b: bytes, i: int) -> None:
+def check_count(count: int, item_size: int, buffer: bytes, offset: int) -> None:
     """Reject a block that declares more items than the remaining bytes can hold."""
-    if count * item_size > len(b) - i:
-        raise DecodeError(f"the array block before byte {i} claims more items than there are bytes")
+    if count * item_size > len(buffer) - offset:
+        raise DecodeError(f"the array block before byte {offset} claims more items than there are bytes")
 
 
-def check_block_end(claimed: int, i: int) -> None:
+def check_block_end(declared_end: int, offset: int) -> None:
     """Reject a block whose declared size is wrong, since other readers may use that size to skip it."""
-    if claimed != i:
-        raise DecodeError(f"the array block that ends at byte {i} claims to end at {claimed}")
+    if declared_end != offset:
+        raise DecodeError(f"the array block that ends at byte {offset} claims to end at {declared_end}")
 
 
-def bad_boolean(i: int) -> DecodeError:
-    return DecodeError(f"the boolean at byte {i} is neither 0 nor 1")
+def bad_boolean(offset: int) -> DecodeError:
+    return DecodeError(f"the boolean at byte {offset} is neither 0 nor 1")

@@ -20,118 +20,118 @@ from epochfence.wire.shapes import (
     Primitive,
     Record,
     Shape,
-    annotation,
-    enum_members,
-    record_class,
+    get_enum_members,
+    get_record_class,
+    to_annotation,
 )
-from epochfence.wire.source import SourceBuilder, function_name
+from epochfence.wire.source import SourceBuilder, codec_function_name
 
-NULL, SOME = b"\x00", b"\x02"  # the branches of ["null", X]
-SOME_SMALL = tuple(SOME + number for number in varint.SMALL)
+NULL_TAG, NON_NULL_TAG = b"\x00", b"\x02"  # the branches of ["null", X]
+SOME_SMALL = tuple(NON_NULL_TAG + number for number in varint.SMALL)
 LIMIT = varint.SMALL_LIMIT
 
 
-class SymbolSource(SourceBuilder):
+class BaseEncoderSource(SourceBuilder):
     """A source builder with lookup tables of encoded enum symbols."""
 
     def __init__(self, name: str, enums: Mapping[str, type[StrEnum]]) -> None:
         super().__init__(name)
         self.enums = enums
-        self.tables: dict[tuple[str, bytes], str] = {}
+        self.table_names: dict[tuple[str, bytes], str] = {}
 
-    def symbols(self, enum: Enum, branch: bytes) -> str:
+    def bind_symbol_table(self, enum: Enum, union_tag: bytes) -> str:
         """Bind a symbol-to-bytes table and return its name. With a `union_tag` prefix, the table also encodes None."""
-        if (enum.name, branch) not in self.tables:
-            members = enum_members(enum, self.enums) if enum.name in self.enums else enum.symbols
-            table: dict[str | None, bytes] = {None: NULL} if branch else {}
-            table |= {member: branch + varint.SMALL[n] for n, member in enumerate(members) if member is not None}
-            name = f"SOME_{enum.name.upper()}" if branch else enum.name.upper()
-            self.tables[enum.name, branch] = self.bind(name, table)
-        return self.tables[enum.name, branch]
+        if (enum.name, union_tag) not in self.table_names:
+            members = get_enum_members(enum, self.enums) if enum.name in self.enums else enum.symbols
+            table: dict[str | None, bytes] = {None: NULL_TAG} if union_tag else {}
+            table |= {member: union_tag + varint.SMALL[n] for n, member in enumerate(members) if member is not None}
+            name = f"SOME_{enum.name.upper()}" if union_tag else enum.name.upper()
+            self.table_names[enum.name, union_tag] = self.bind(name, table)
+        return self.table_names[enum.name, union_tag]
 
 
-class EncoderSource(SymbolSource):
+class EncoderSource(BaseEncoderSource):
     """Builds the source of an encoder for the `root` record type."""
 
     def __init__(
         self, root: Record, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], version: str = ""
     ) -> None:
-        super().__init__(function_name("encode", root, version), enums)
+        super().__init__(codec_function_name("encode", root, version), enums)
         self.classes = classes
-        self.functions: set[str] = set()
+        self.emitted_functions: set[str] = set()
         for name in ("SMALL", "write_long", "write_int"):
             self.bind(name, getattr(varint, name))
         self.bind("SOME_SMALL", SOME_SMALL)
         self.bind("join", b"".join)
         self.bind("wrong_size", wrong_size)
         self.bind("EncodeError", EncodeError)
-        self.entry(root)
+        self.emit_entry_point(root)
 
-    def entry(self, root: Record) -> None:
-        self.item_functions(root)
+    def emit_entry_point(self, root: Record) -> None:
+        self.emit_item_functions(root)
         with self.block(f"def {self.name}(r: {root.name}) -> bytes:"):
             with self.block("try:"):
-                self.unpack(root, "r", "")
-                self.returned(self.parts(root, ""))
+                self.emit_unpack(root, "r", "")
+                self.emit_return(self.build_record_exprs(root, ""))
             with self.block("except KeyError:"):
                 self.line(f'raise EncodeError("{root.name}: a value is not one of the symbols of its enum") from None')
 
-    def item_functions(self, shape: Shape) -> None:
+    def emit_item_functions(self, shape: Shape) -> None:
         """Emit a function for each nullable record and each array or map item type. Everything else is inlined."""
         match shape:
             case Nullable(item=Record() as item) | Array(item=item) | Map(item=item):
-                self.item_functions(item)
-                self.item_function(item)
+                self.emit_item_functions(item)
+                self.emit_item_function(item)
             case Nullable():
-                self.item_functions(shape.item)
+                self.emit_item_functions(shape.item)
             case Record():
                 for field in shape.fields:
-                    self.item_functions(field.shape)
+                    self.emit_item_functions(field.shape)
 
-    def item_function(self, item: Shape) -> None:
-        name = writer_name(item)
-        if name in self.functions:
+    def emit_item_function(self, item: Shape) -> None:
+        name = item_writer_name(item)
+        if name in self.emitted_functions:
             return
-        self.functions.add(name)
-        with self.block(f"def {name}(r: {annotation(item)}) -> bytes:"):
+        self.emitted_functions.add(name)
+        with self.block(f"def {name}(r: {to_annotation(item)}) -> bytes:"):
             if isinstance(item, Record):
-                self.unpack(item, "r", "")
-                self.returned(self.parts(item, ""))
+                self.emit_unpack(item, "r", "")
+                self.emit_return(self.build_record_exprs(item, ""))
             else:
-                self.returned(self.value(item, "r"))
+                self.emit_return(self.build_value_exprs(item, "r"))
         self.line()
         self.line()
 
-    def returned(self, parts: list[str]) -> None:
+    def emit_return(self, parts: list[str]) -> None:
         with self.block('return b"".join(('):
-            self.listed(parts)
+            self.comma_lines(parts)
         self.line("))")
 
-    def unpack(self, record: Record, source: str, prefix: str) -> None:
+    def emit_unpack(self, record: Record, source: str, prefix: str) -> None:
         """Emit code that reads all fields into locals, such as `f_input__offset` for the nested `input.offset`."""
         names = [f"f_{prefix}{field.name}" for field in record.fields]
-        cls = record_class(record, self.classes) if record.name in self.classes else object
+        cls = get_record_class(record, self.classes) if record.name in self.classes else object
         if issubclass(cls, tuple) and names:
             with self.block("("):
-                self.listed(names)
+                self.comma_lines(names)
             self.line(f") = {source}")
         else:
             for name, field in zip(names, record.fields, strict=True):
                 self.line(f"{name} = {source}.{field.name}")
         for name, field in zip(names, record.fields, strict=True):
             if isinstance(field.shape, Record):
-                self.unpack(field.shape, name, f"{prefix}{field.name}__")
+                self.emit_unpack(field.shape, name, f"{prefix}{field.name}__")
 
-    def parts(self, record: Record, prefix: str) -> list[str]:
+    def build_record_exprs(self, record: Record, prefix: str) -> list[str]:
         parts: list[str] = []
         for field in record.fields:
             if isinstance(field.shape, Record):
-                parts += self.parts(field.shape, f"{prefix}{field.name}__")
+                parts += self.build_record_exprs(field.shape, f"{prefix}{field.name}__")
             else:
-                parts += self.value(field.shape, f"f_{prefix}{field.name}")
+                parts += self.build_value_exprs(field.shape, f"f_{prefix}{field.name}")
         return parts
 
-    def value(self, shape: Shape, name: str) -> list[str]:
+    def build_value_exprs(self, shape: Shape, name: str) -> list[str]:
         """Return expressions that, concatenated, encode the variable `name`. Emit any statements they depend on."""
         match shape:
             case Primitive(name="long" | "int"):
@@ -148,23 +148,23 @@ class EncoderSource(SymbolSource):
                     self.line(f'raise wrong_size("{shape.name}", {shape.size})')
                 return [name]
             case Enum():
-                return [f"{self.symbols(shape, b'')}[{name}]"]
+                return [f"{self.bind_symbol_table(shape, b'')}[{name}]"]
             case Nullable():
-                return self.nullable(shape.item, name)
+                return self.build_nullable_exprs(shape.item, name)
             case Array():
-                items = f'b"".join((write_long(len({name})), *map({writer_name(shape.item)}, {name}), b"\\x00"))'
+                items = f'b"".join((write_long(len({name})), *map({item_writer_name(shape.item)}, {name}), b"\\x00"))'
                 return [f'{items} if {name} else b"\\x00"']
             case Map():
                 self.bind("write_map", write_map)
-                return [f'write_map({name}, {writer_name(shape.item)}) if {name} else b"\\x00"']
+                return [f'write_map({name}, {item_writer_name(shape.item)}) if {name} else b"\\x00"']
             case Record():
-                return [f"{writer_name(shape)}({name})"]
+                return [f"{item_writer_name(shape)}({name})"]
 
-    def nullable(self, item: Shape, name: str) -> list[str]:
+    def build_nullable_exprs(self, item: Shape, name: str) -> list[str]:
         match item:
             case Primitive(name="long" | "int"):
-                some = f'SOME_SMALL[{name}] if 0 <= {name} < {LIMIT} else b"\\x02" + write_{item.name}({name})'
-                return [f'b"\\x00" if {name} is None else {some}']
+                non_null = f'SOME_SMALL[{name}] if 0 <= {name} < {LIMIT} else b"\\x02" + write_{item.name}({name})'
+                return [f'b"\\x00" if {name} is None else {non_null}']
             case Primitive(name="string" | "bytes"):
                 with self.block(f"if {name} is None:"):
                     self.line(f'head_{name}, body_{name} = b"\\x00", b""')
@@ -174,37 +174,37 @@ class EncoderSource(SymbolSource):
                     self.line(f'head_{name} = SOME_SMALL[n] if n < {LIMIT} else b"\\x02" + write_long(n)')
                 return [f"head_{name}", f"body_{name}"]
             case Enum():
-                return [f"{self.symbols(item, SOME)}[{name}]"]
+                return [f"{self.bind_symbol_table(item, NON_NULL_TAG)}[{name}]"]
             case _:
                 with self.block(f"if {name} is None:"):
                     self.line(f'some_{name} = b"\\x00"')
                 with self.block("else:"):
-                    parts = ", ".join(self.value(item, name))
+                    parts = ", ".join(self.build_value_exprs(item, name))
                     self.line(f'some_{name} = b"".join((b"\\x02", {parts}))')
                 return [f"some_{name}"]
 
 
-def writer_name(item: Shape) -> str:
+def item_writer_name(item: Shape) -> str:
     match item:
         case Record() | Enum() | Fixed():
             return f"write_{item.name}_item"
         case Primitive():
             return f"write_{item.name}_primitive"
         case Nullable():
-            return f"{writer_name(item.item)}_or_null"
+            return f"{item_writer_name(item.item)}_or_null"
         case Array():
-            return f"{writer_name(item.item)}_array"
+            return f"{item_writer_name(item.item)}_array"
         case Map():
-            return f"{writer_name(item.item)}_map"
+            return f"{item_writer_name(item.item)}_map"
 
 
 def write_map(items: Mapping[str, Any], write_item: Callable[[Any], bytes]) -> bytes:
     """Encode a non-empty map as a single block."""
     parts = [varint.write_long(len(items))]
     for key, item in items.items():
-        name = key.encode()
-        parts += (varint.write_long(len(name)), name, write_item(item))
-    return b"".join((*parts, NULL))
+        encoded_key = key.encode()
+        parts += (varint.write_long(len(encoded_key)), encoded_key, write_item(item))
+    return b"".join((*parts, NULL_TAG))
 
 
 def wrong_size(name: str, size: int) -> EncodeError:

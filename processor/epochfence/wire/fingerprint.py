@@ -41,7 +41,7 @@ def schema_key(text: str) -> str:
     return fingerprint_key(fingerprint(json.loads(text)))
 
 
-def is_under_its_key(key: str, text: str | None) -> bool:
+def matches_schema_key(key: str, text: str | None) -> bool:
     try:
         return text is not None and schema_key(text) == key
     except (ValueError, RecursionError):  # RecursionError: too many nested brackets

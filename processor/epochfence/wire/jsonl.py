@@ -27,15 +27,15 @@ from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
 
 EVENT_TYPES = ("tool_call", "timeout", "result", "compensation")
-_DIGESTS = ("first_ok_execution", "continues")
+_EXTRA_DIGEST_FIELDS = ("first_ok_execution", "continues")
 _INT64 = range(-(2**63), 2**63)
-_ALLOWED = {
+_RANGE_HINTS = {
     "timeout_ms": f"1 to {MAX_TIMEOUT_MS}, 30 days",
     "max_epochs": f"{MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}",
     "epoch": "1 or more",
 }
-_WHOLE_NUMBER = re.compile(r"[+-]?[0-9]+(?:_[0-9]+)*")
-_SHOWN = 60
+_INTEGER_PATTERN = re.compile(r"[+-]?[0-9]+(?:_[0-9]+)*")
+_MAX_PREVIEW_CHARS = 60
 
 
 class LineError(TextError):
@@ -49,63 +49,67 @@ class EventLine:
     event: Event
     timestamp_ms: int
     """The simulated broker timestamp, or 0."""
-    incarnation_left_out: bool
+    incarnation_omitted: bool
     """Whether the caller must fill in the call's current incarnation (the offset that opened it)."""
 
 
-class _Real(float):
+class _FloatLiteral(float):
     """A JSON number that did not parse as an int. `text` keeps the original digits, which the float may round."""
 
     text: str
 
-    def __new__(cls, text: str) -> "_Real":
-        real = super().__new__(cls, text)
-        real.text = text
-        return real
+    def __new__(cls, text: str) -> "_FloatLiteral":
+        literal = super().__new__(cls, text)
+        literal.text = text
+        return literal
 
 
-def read_event(line: bytes, number: int, *, now_ms: int | None = None) -> EventLine:
+def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None) -> EventLine:
     """Parse one line or raise LineError. The 0-based `line_index` is the default event_id.
 
     Pass `now_ms` for an event that will be sent. It is the default for `occurred_at_ms` and makes parsing stricter:
     `timestamp_ms` is not allowed, results and compensations need an incarnation, and nullable fields that the processor
     requires must be present, if only as an explicit null.
     """
-    values = _object(line)
+    values = _parse_object(line)
     if "type" not in values:
         raise LineError("type is missing")
-    said = values.pop("type")
-    kind = said.strip().lower() if isinstance(said, str) else None
-    if kind not in EVENT_TYPES:
-        raise LineError(f"type is none of {', '.join(EVENT_TYPES)}, but {_shown(said)}")
-    folding = now_ms is None
-    timestamp_ms = _integer("timestamp_ms", values.pop("timestamp_ms")) if folding and "timestamp_ms" in values else 0
-    left_out = folding and kind in ("result", "compensation") and "incarnation" not in values
-    if left_out:
+    raw_type = values.pop("type")
+    event_type = raw_type.strip().lower() if isinstance(raw_type, str) else None
+    if event_type not in EVENT_TYPES:
+        raise LineError(f"type is none of {', '.join(EVENT_TYPES)}, but {_preview(raw_type)}")
+    is_offline = now_ms is None
+    timestamp_ms = (
+        _parse_integer("timestamp_ms", values.pop("timestamp_ms")) if is_offline and "timestamp_ms" in values else 0
+    )
+    incarnation_omitted = is_offline and event_type in ("result", "compensation") and "incarnation" not in values
+    if incarnation_omitted:
         values["incarnation"] = -1
-    values.setdefault("event_id", str(number))
+    values.setdefault("event_id", str(line_index))
     values.setdefault("source", "")
     values.setdefault("occurred_at_ms", timestamp_ms if now_ms is None else now_ms)
-    schema = load_schema(kind)
-    names = [field["name"] for field in schema["fields"]]
-    if "execution_id" in names:
+    schema = load_schema(event_type)
+    field_names = [field["name"] for field in schema["fields"]]
+    if "execution_id" in field_names:
         values.setdefault("execution_id", values["event_id"])
-    unknown = min(values.keys() - set(names), default=None)
+    unknown = min(values.keys() - set(field_names), default=None)
     if unknown is not None:
-        alike = get_close_matches(unknown, [name for name in names if name not in values], n=1)
-        raise LineError(f"{kind} has no field {unknown}" + "".join(f" (did you mean {name}?)" for name in alike))
-    event = CLASSES[schema["name"]](*(_field(field, values) for field in schema["fields"]))
-    if not folding:
-        needed = ("epoch", "payload") if getattr(event, "outcome", None) is Outcome.SUCCESS else ("epoch",)
-        for name in needed:
-            if name in names and name not in values:
+        suggestions = get_close_matches(unknown, [name for name in field_names if name not in values], n=1)
+        raise LineError(
+            f"{event_type} has no field {unknown}" + "".join(f" (did you mean {name}?)" for name in suggestions)
+        )
+    event = CLASSES[schema["name"]](*(_parse_field(field, values) for field in schema["fields"]))
+    if not is_offline:
+        required = ("epoch", "payload") if getattr(event, "outcome", None) is Outcome.SUCCESS else ("epoch",)
+        for name in required:
+            if name in field_names and name not in values:
                 raise LineError(f"{name} is missing")
-        if kind in ("result", "compensation") and event.incarnation < 0:
+        if event_type in ("result", "compensation") and event.incarnation < 0:
             raise LineError(f"incarnation is {event.incarnation}: it must be a whole number from 0")
-    return EventLine(cast(Event, event), timestamp_ms, left_out)
+    return EventLine(cast(Event, event), timestamp_ms, incarnation_omitted)
 
 
-def _object(line: bytes) -> dict[str, Any]:
+def _parse_object(line: bytes) -> dict[str, Any]:
     try:
         text = line.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -115,12 +119,18 @@ def _object(line: bytes) -> dict[str, Any]:
     if "\0" in text:
         raise LineError(f"not a JSON object: {NUL_ERROR_MESSAGE}")
     try:
-        value = json.loads(text, object_pairs_hook=_once, parse_constant=_Real, parse_float=_Real, parse_int=_whole)
+        value = json.loads(
+            text,
+            object_pairs_hook=_reject_duplicate_keys,
+            parse_constant=_FloatLiteral,
+            parse_float=_FloatLiteral,
+            parse_int=_parse_int_literal,
+        )
     except json.JSONDecodeError as error:
         if text.strip() in ("[", "{"):
             raise LineError("not a JSON object: an event must stand on one line") from None
         raise LineError(
-            f"not a JSON object: {error.msg}, at character {error.colno}{_named(text, error.pos)}"
+            f"not a JSON object: {error.msg}, at character {error.colno}{_describe_character(text, error.pos)}"
         ) from None
     except RecursionError:
         raise LineError("not a JSON object: it is nested too deep") from None
@@ -129,22 +139,22 @@ def _object(line: bytes) -> dict[str, Any]:
     return value
 
 
-def _named(text: str, place: int) -> str:
+def _describe_character(text: str, position: int) -> str:
     """Return an error suffix that names an invisible or non-ASCII character, such as an editor's smart quote."""
-    character = text[place : place + 1]
+    character = text[position : position + 1]
     if not character or " " < character <= "~":
         return ""
     return f", which is {unicodedata.name(character, f'U+{ord(character):04X}')}"
 
 
-def _whole(text: str) -> int | _Real:
+def _parse_int_literal(text: str) -> int | _FloatLiteral:
     try:
         return int(text)
     except ValueError:  # more digits than int() accepts
-        return _Real(text)
+        return _FloatLiteral(text)
 
 
-def _once(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name, value in pairs:
         if name in values:
@@ -153,11 +163,11 @@ def _once(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def _field(field: dict[str, Any], values: dict[str, Any]) -> Any:
-    name, kind = field["name"], field["type"]
-    nullable = isinstance(kind, list)
+def _parse_field(field: dict[str, Any], values: dict[str, Any]) -> Any:
+    name, avro_type = field["name"], field["type"]
+    nullable = isinstance(avro_type, list)
     if nullable:
-        kind = kind[1]
+        avro_type = avro_type[1]
     if name not in values:
         if nullable:
             return None
@@ -166,75 +176,77 @@ def _field(field: dict[str, Any], values: dict[str, Any]) -> Any:
         default = field["default"]
         if isinstance(default, dict):
             return dict(default)
-        return ENUMS[kind["name"]](default) if isinstance(kind, dict) else default
+        return ENUMS[avro_type["name"]](default) if isinstance(avro_type, dict) else default
     value = values[name]
     if value is None:
         if nullable:
             return None
         raise LineError(f"{name} is null, and needs a value")
-    if isinstance(kind, dict):
-        return _labels(name, value) if kind["type"] == "map" else _symbol(name, kind, value)
-    return {"string": _string, "bytes": _bytes, "long": _integer}[kind](name, value)
+    if isinstance(avro_type, dict):
+        return _parse_labels(name, value) if avro_type["type"] == "map" else _parse_enum(name, avro_type, value)
+    return {"string": _parse_string, "bytes": _parse_bytes, "long": _parse_integer}[avro_type](name, value)
 
 
-def _shown(value: Any) -> str:
+def _preview(value: Any) -> str:
     """Truncate a value for an error message. Never use this for arguments or payloads, which may be secret."""
-    text = value.text if isinstance(value, _Real) else json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= _SHOWN else text[:_SHOWN] + "…"
+    text = value.text if isinstance(value, _FloatLiteral) else json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= _MAX_PREVIEW_CHARS else text[:_MAX_PREVIEW_CHARS] + "…"
 
 
-def _symbol(name: str, kind: dict[str, Any], value: Any) -> StrEnum:
+def _parse_enum(name: str, avro_type: dict[str, Any], value: Any) -> StrEnum:
     # Only normalize ASCII, because upper() maps some non-ASCII letters to ASCII ones.
     symbol = value.strip().upper() if isinstance(value, str) and value.isascii() else value
-    if symbol not in kind["symbols"] or symbol == Outcome.UNRECOGNIZED:
-        raise LineError(f"{name} is none of {', '.join(kind['symbols'][:-1])}, but {_shown(value)}")
-    return ENUMS[kind["name"]](symbol)
+    if symbol not in avro_type["symbols"] or symbol == Outcome.UNRECOGNIZED:
+        raise LineError(f"{name} is none of {', '.join(avro_type['symbols'][:-1])}, but {_preview(value)}")
+    return ENUMS[avro_type["name"]](symbol)
 
 
-def _labels(name: str, value: Any) -> dict[str, str]:
+def _parse_labels(name: str, value: Any) -> dict[str, str]:
     if not isinstance(value, dict):
         raise LineError(f"{name} is not an object")
-    return {_string(f"a name in {name}", key): _string(f"{name}.{key}", item) for key, item in value.items()}
+    return {
+        _parse_string(f"a name in {name}", key): _parse_string(f"{name}.{key}", item) for key, item in value.items()
+    }
 
 
-def _string(name: str, value: Any) -> str:
+def _parse_string(name: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise LineError(f"{name} is not a string, but {_shown(value)}")
-    _encoded(name, value)
+        raise LineError(f"{name} is not a string, but {_preview(value)}")
+    _encode_utf8(name, value)
     return value
 
 
-def _integer(name: str, value: Any) -> int:
+def _parse_integer(name: str, value: Any) -> int:
     """Accept 5000, 5000.0 and "5000" alike."""
     number = value
-    if isinstance(value, _Real):
-        number = _exactly(value.text)
-    elif isinstance(value, str) and _WHOLE_NUMBER.fullmatch(value.strip()):
-        number = _exactly(value.strip().replace("_", ""))
+    if isinstance(value, _FloatLiteral):
+        number = _to_exact_int64(value.text)
+    elif isinstance(value, str) and _INTEGER_PATTERN.fullmatch(value.strip()):
+        number = _to_exact_int64(value.strip().replace("_", ""))
     if type(number) is not int or number not in _INT64:
-        allowed = f" (allowed: {_ALLOWED[name]})" if name in _ALLOWED else ""
-        raise LineError(f"{name} is not a 64-bit integer, but {_shown(value)}{allowed}")
+        allowed = f" (allowed: {_RANGE_HINTS[name]})" if name in _RANGE_HINTS else ""
+        raise LineError(f"{name} is not a 64-bit integer, but {_preview(value)}{allowed}")
     return number
 
 
-def _exactly(text: str) -> int | None:
+def _to_exact_int64(text: str) -> int | None:
     try:
         number = Decimal(text)
         # Check the range before calling int(), which would exhaust memory on 1e999999999.
-        within = _INT64[0] <= number <= _INT64[-1]
+        in_range = _INT64[0] <= number <= _INT64[-1]
     except DecimalException:  # NaN, or a huge exponent
         return None
-    return int(number) if within and number == int(number) else None
+    return int(number) if in_range and number == int(number) else None
 
 
-def _bytes(name: str, value: Any) -> bytes:
+def _parse_bytes(name: str, value: Any) -> bytes:
     if isinstance(value, str):
-        return _encoded(name, value)
+        return _encode_utf8(name, value)
     if isinstance(value, dict) and value.keys() == {"base64"}:
         return _from_base64(name, value["base64"])
     if isinstance(value, dict | list):
         try:
-            return _encoded(name, canonical_json(value))
+            return _encode_utf8(name, canonical_json(value))
         except ValueError as error:
             if isinstance(error, LineError):
                 raise
@@ -253,25 +265,25 @@ def _from_base64(name: str, text: Any) -> bytes:
     return decoded
 
 
-_CANONICAL = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+_CANONICAL_ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
 def canonical_json(value: Any) -> str:
     """Serialize with sorted keys, no whitespace and minimal escaping. Raises ValueError for NaN or infinity."""
-    return _CANONICAL.encode(value)
+    return _CANONICAL_ENCODER.encode(value)
 
 
-def _encoded(name: str, value: str) -> bytes:
+def _encode_utf8(name: str, value: str) -> bytes:
     try:
         return value.encode("utf-8")
     except UnicodeEncodeError:
         raise LineError(f"{name} has half a surrogate pair") from None
 
 
-def write_decision(decision: Decision, *, decided: bool = True) -> bytes:
+def encode_decision_line(decision: Decision, *, include_timestamp: bool = True) -> bytes:
     """Encode a decision as one line. `fold` has no clock and passes `include_timestamp=False`."""
     values = {"type": "decision", **to_json(decision)}
-    if not decided:
+    if not include_timestamp:
         values["decided_at_ms"] = None
     return json.dumps(values, ensure_ascii=False, separators=(", ", ": ")).encode() + b"\n"
 
@@ -290,23 +302,23 @@ def to_json(value: Any) -> Any:
     cls: type = type(value)
     if isinstance(value, dict):
         return {key: to_json(item) for key, item in value.items()}
-    names = _names(cls)
+    names = _get_field_names(cls)
     if names is not None:
         return {
-            name: _digest(getattr(value, name))
-            if "digest" in name or name in _DIGESTS
+            name: _to_hex(getattr(value, name))
+            if "digest" in name or name in _EXTRA_DIGEST_FIELDS
             else to_json(getattr(value, name))
             for name in names
         }
     return [to_json(item) for item in value]
 
 
-def _digest(value: bytes | None) -> str | None:
+def _to_hex(value: bytes | None) -> str | None:
     return None if value is None else value.hex()
 
 
 @cache
-def _names(cls: type) -> tuple[str, ...] | None:
+def _get_field_names(cls: type) -> tuple[str, ...] | None:
     if is_dataclass(cls):
         return tuple(field.name for field in fields(cls))
     return getattr(cls, "_fields", None)

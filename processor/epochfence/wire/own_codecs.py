@@ -12,89 +12,99 @@ from typing import TYPE_CHECKING, cast
 from epochfence.wire.compiler import Decoder, Encoder
 from epochfence.wire.compiler_read import DecoderSource
 from epochfence.wire.compiler_write import EncoderSource
-from epochfence.wire.data_files import earlier_schema_names, schema_in
+from epochfence.wire.data_files import legacy_schema_names, versioned_schema_name
 from epochfence.wire.fingerprint import fingerprint
 from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, load_schema
 from epochfence.wire.shapes import Record, parse_record
 
 if TYPE_CHECKING:
-    from epochfence.wire.compiler_append import AppendingSource
+    from epochfence.wire.compiler_append import AppendingEncoderSource
 
-WRITTEN = "epochfence.wire.written"
-
-
-@cache
-def own_encoder(schema: str) -> Encoder:
-    source = encoder_source(schema)
-    return cast(Encoder, _written(source) or source.function())
+PRECOMPILED_PACKAGE = "epochfence.wire.written"
 
 
 @cache
-def own_decoder(schema: str) -> Decoder:
-    source = decoder_source(schema)
-    return cast(Decoder, _written(source) or source.function())
+def get_encoder(schema: str) -> Encoder:
+    source = generate_encoder_source(schema)
+    return cast(Encoder, _load_precompiled(source) or source.build_function())
 
 
 @cache
-def forms(schema: str) -> dict[bytes, str]:
+def get_decoder(schema: str) -> Decoder:
+    source = generate_decoder_source(schema)
+    return cast(Decoder, _load_precompiled(source) or source.build_function())
+
+
+@cache
+def versions_by_fingerprint(schema: str) -> dict[bytes, str]:
     """Map the fingerprint of each released version of a schema to its name, oldest first."""
-    names = (*(form for form in earlier_schema_names() if _today(form) == schema), schema)
+    names = (
+        *(versioned_name for versioned_name in legacy_schema_names() if _strip_version(versioned_name) == schema),
+        schema,
+    )
     return {fingerprint(load_schema(name)): name for name in names}
 
 
 @cache
-def released_shapes(schema: str) -> dict[str, Record]:
+def shapes_by_version(schema: str) -> dict[str, Record]:
     """Map the name of each released version of a schema to its type tree.
 
     The trees omit docs, defaults, namespaces and Java hints, so a registry's copy matches even if those differ.
     """
-    return {form: parse_record(load_schema(form)) for form in forms(schema).values()}
+    return {
+        versioned_name: parse_record(load_schema(versioned_name))
+        for versioned_name in versions_by_fingerprint(schema).values()
+    }
 
 
 @cache
 def checkpoint_encoders() -> dict[bytes, Encoder]:
     """Map the fingerprint of each `decision` schema version to the encoder for its embedded checkpoint."""
     return {
-        named: own_encoder(schema_in(int(_version(form)), "checkpoint") if _version(form) else "checkpoint")
-        for named, form in forms("decision").items()
+        schema_fingerprint: get_encoder(
+            versioned_schema_name(int(_parse_version(versioned_name)), "checkpoint")
+            if _parse_version(versioned_name)
+            else "checkpoint"
+        )
+        for schema_fingerprint, versioned_name in versions_by_fingerprint("decision").items()
     }
 
 
 @cache
-def encoder_source(schema: str) -> EncoderSource:
+def generate_encoder_source(schema: str) -> EncoderSource:
     classes = CLASSES
     # Dataclasses may have gained fields since this version. Omit them so that they are read by name, unchecked.
-    if _version(schema):
-        classes = {name: kind for name, kind in CLASSES.items() if issubclass(kind, tuple)}
-    return EncoderSource(parse_record(load_schema(schema)), classes, ENUMS, _version(schema))
+    if _parse_version(schema):
+        classes = {name: cls for name, cls in CLASSES.items() if issubclass(cls, tuple)}
+    return EncoderSource(parse_record(load_schema(schema)), classes, ENUMS, _parse_version(schema))
 
 
 @cache
-def appending_source(schema: str) -> "AppendingSource":
+def generate_appending_source(schema: str) -> "AppendingEncoderSource":
     """Generate the encoder variant that hatch_build.py compiles."""
-    from epochfence.wire.compiler_append import AppendingSource
+    from epochfence.wire.compiler_append import AppendingEncoderSource
 
-    return AppendingSource(parse_record(load_schema(schema)), ENUMS, _version(schema))
+    return AppendingEncoderSource(parse_record(load_schema(schema)), ENUMS, _parse_version(schema))
 
 
 @cache
-def decoder_source(schema: str) -> DecoderSource:
+def generate_decoder_source(schema: str) -> DecoderSource:
     # UNRECOGNIZED stands for a newer writer's enum symbol. It makes an event undecodable, but readers of decisions
     # handle it themselves.
-    refuse = _today(schema) in EVENT_SCHEMAS.values()
-    return DecoderSource(parse_record(load_schema(schema)), CLASSES, ENUMS, refuse, _version(schema))
+    reject_unrecognized = _strip_version(schema) in EVENT_SCHEMAS.values()
+    return DecoderSource(parse_record(load_schema(schema)), CLASSES, ENUMS, reject_unrecognized, _parse_version(schema))
 
 
-def _today(form: str) -> str:
-    return form.rpartition("/")[2]
+def _strip_version(versioned_name: str) -> str:
+    return versioned_name.rpartition("/")[2]
 
 
-def _version(form: str) -> str:
+def _parse_version(versioned_name: str) -> str:
     """Return "1" for `earlier/1/decision`, or "" for a current schema."""
-    return form.split("/")[1] if "/" in form else ""
+    return versioned_name.split("/")[1] if "/" in versioned_name else ""
 
 
-def _written(source: EncoderSource | DecoderSource) -> object:
-    if find_spec(WRITTEN) is None:
+def _load_precompiled(source: EncoderSource | DecoderSource) -> object:
+    if find_spec(PRECOMPILED_PACKAGE) is None:
         return None
-    return getattr(import_module(f"{WRITTEN}.{source.name}"), source.name)
+    return getattr(import_module(f"{PRECOMPILED_PACKAGE}.{source.name}"), source.name)

@@ -22,7 +22,7 @@ MAX_SCHEMA_ID = (1 << 31) - 1
 MAX_CACHED = 4096
 _NO_SUCH_SCHEMA = (404, 40403)
 """HTTP status and API error code. A 404 without this code means that the URL does not point to a registry."""
-_STOP_CHECK_S = 0.05
+_STOP_POLL_INTERVAL_S = 0.05
 
 
 class Registry:
@@ -31,12 +31,12 @@ class Registry:
     def __init__(
         self,
         url: str,
-        stop: Callable[[], bool],
+        should_stop: Callable[[], bool],
         log: Callable[[str], None],
         *,
         timeout_ms: int = 5_000,
-        first_wait_ms: int = 100,
-        longest_wait_ms: int = 5_000,
+        initial_backoff_ms: int = 100,
+        max_backoff_ms: int = 5_000,
     ) -> None:
         """Create a client for one URL or a comma-separated list.
 
@@ -44,32 +44,32 @@ class Registry:
         `timeout_ms` applies separately to connecting and reading. Raises UsageError if a URL is invalid or the
         `registry` extra is not installed.
         """
-        parts = _split(url)
-        self._shown = ", ".join(_without_credentials(part) for part in parts)
-        self._stop = stop
+        addresses = _parse_urls(url)
+        self._display_url = ", ".join(_strip_credentials(address) for address in addresses)
+        self._should_stop = should_stop
         self._log = log
-        self._first_wait_ms = first_wait_ms
-        self._longest_wait_ms = longest_wait_ms
-        self._known: BoundedDict[int, str | None] = BoundedDict(MAX_CACHED)
-        self._client = _open_client(parts, timeout_ms)
+        self._initial_backoff_ms = initial_backoff_ms
+        self._max_backoff_ms = max_backoff_ms
+        self._schemas_by_id: BoundedDict[int, str | None] = BoundedDict(MAX_CACHED)
+        self._client = _open_client(addresses, timeout_ms)
 
-    def schema_by_id(self, schema_id: int) -> str | None:
+    def fetch_schema(self, schema_id: int) -> str | None:
         """Return the schema's JSON text, or None if it does not exist, is not Avro, or references other schemas.
 
         Raises ClusterError if shutdown is requested before the registry responds.
         """
         if not 1 <= schema_id <= MAX_SCHEMA_ID:
             return None
-        if schema_id in self._known:
-            return self._known[schema_id]
-        for wait_ms in backoff_delays(self._first_wait_ms, self._longest_wait_ms):
-            found, text, why = self._ask(schema_id)
-            if why is None:
+        if schema_id in self._schemas_by_id:
+            return self._schemas_by_id[schema_id]
+        for wait_ms in backoff_delays(self._initial_backoff_ms, self._max_backoff_ms):
+            exists, text, failure = self._request_schema(schema_id)
+            if failure is None:
                 break
-            self._log(f"the schema registry at {self._shown} {why}; schema {schema_id} is waited for")
-            self._wait(schema_id, wait_ms)
-        if found:
-            self._keep(schema_id, text)
+            self._log(f"the schema registry at {self._display_url} {failure}; schema {schema_id} is waited for")
+            self._sleep_unless_stopped(schema_id, wait_ms)
+        if exists:
+            self._cache_schema(schema_id, text)
         return text
 
     def register(self, subject: str, text: str) -> int:
@@ -79,20 +79,23 @@ class Registry:
         """
         from confluent_kafka.schema_registry import Schema, SchemaRegistryError
 
-        schema, said = Schema(text, "AVRO"), f"could not register {subject}: the schema registry at {self._shown}"
+        schema, error_prefix = (
+            Schema(text, "AVRO"),
+            f"could not register {subject}: the schema registry at {self._display_url}",
+        )
         try:
             # Look it up first, so that read-only credentials work for an existing schema.
             with suppress(SchemaRegistryError):
-                if (known := self._client.lookup_schema(subject, schema).schema_id) is not None:
-                    return int(known)
+                if (existing_id := self._client.lookup_schema(subject, schema).schema_id) is not None:
+                    return int(existing_id)
             return int(self._client.register_schema(subject, schema))
         except SchemaRegistryError as error:
             status = error.http_status_code
             raise (UsageError if status < 500 else ClusterError)(
-                f"{said} answers HTTP {status}{_hint(status)}"
+                f"{error_prefix} answers HTTP {status}{_format_status_hint(status)}"
             ) from None
         except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
-            raise ClusterError(f"{said} does not answer ({type(error).__name__})") from None
+            raise ClusterError(f"{error_prefix} does not answer ({type(error).__name__})") from None
 
     def close(self) -> None:
         """Close the connections. Safe to call twice."""
@@ -100,7 +103,7 @@ class Registry:
         if hasattr(self._client, "close"):
             self._client.close()
 
-    def _ask(self, schema_id: int) -> tuple[bool, str | None, str | None]:
+    def _request_schema(self, schema_id: int) -> tuple[bool, str | None, str | None]:
         """Make one attempt and return `(exists, avro_text, failure)`. A failure message means "retry"."""
         from confluent_kafka.schema_registry import SchemaRegistryError
 
@@ -111,7 +114,7 @@ class Registry:
         except SchemaRegistryError as error:
             if (error.http_status_code, error.error_code) == _NO_SUCH_SCHEMA:
                 return False, None, None
-            return False, None, f"answers HTTP {error.http_status_code}{_hint(error.http_status_code)}"
+            return False, None, f"answers HTTP {error.http_status_code}{_format_status_hint(error.http_status_code)}"
         except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
             return False, None, f"does not answer ({type(error).__name__})"
         if schema.schema_type not in (None, "AVRO") or schema.references:
@@ -120,23 +123,23 @@ class Registry:
             return False, None, "answers without a schema"
         return True, schema.schema_str, None
 
-    def _keep(self, schema_id: int, text: str | None) -> None:
-        self._known[schema_id] = text
+    def _cache_schema(self, schema_id: int, text: str | None) -> None:
+        self._schemas_by_id[schema_id] = text
 
-    def _wait(self, schema_id: int, wait_ms: int) -> None:
-        until = time.monotonic() + wait_ms / 1000
+    def _sleep_unless_stopped(self, schema_id: int, wait_ms: int) -> None:
+        deadline = time.monotonic() + wait_ms / 1000
         while True:
-            if self._stop():
+            if self._should_stop():
                 raise ClusterError(
-                    f"stopped while waiting for schema {schema_id} from the schema registry at {self._shown}"
+                    f"stopped while waiting for schema {schema_id} from the schema registry at {self._display_url}"
                 )
-            left = until - time.monotonic()
-            if left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 return
-            time.sleep(min(left, _STOP_CHECK_S))
+            time.sleep(min(remaining_s, _STOP_POLL_INTERVAL_S))
 
 
-def _open_client(parts: list[SplitResult], timeout_ms: int) -> "SchemaRegistryClient":
+def _open_client(addresses: list[SplitResult], timeout_ms: int) -> "SchemaRegistryClient":
     try:
         from confluent_kafka.schema_registry import SchemaRegistryClient
     except ImportError:
@@ -144,36 +147,38 @@ def _open_client(parts: list[SplitResult], timeout_ms: int) -> "SchemaRegistryCl
             f"a schema registry needs the extra `registry`: {format_install_command('registry')}"
         ) from None
     options: dict[str, object] = {
-        "url": ",".join(_without_credentials(part) for part in parts),
+        "url": ",".join(_strip_credentials(address) for address in addresses),
         # Without a timeout, a hung registry would block the partition forever.
         "timeout": timeout_ms / 1000,
         # Registry does the retrying, because the client's own retries would ignore shutdown.
         "max.retries": 0,
     }
-    if parts[0].username is not None:
+    if addresses[0].username is not None:
         # Keep credentials out of the URL, which the HTTP client logs.
-        options["basic.auth.user.info"] = f"{unquote(parts[0].username)}:{unquote(parts[0].password or '')}"
+        options["basic.auth.user.info"] = f"{unquote(addresses[0].username)}:{unquote(addresses[0].password or '')}"
     return SchemaRegistryClient(options)
 
 
-def _split(url: str) -> list[SplitResult]:
+def _parse_urls(url: str) -> list[SplitResult]:
     """Parse a comma-separated list. The error omits the input, which may contain a password."""
     try:
-        parts = [urlsplit(one.strip()) for one in url.split(",")]
+        addresses = [urlsplit(raw_url.strip()) for raw_url in url.split(",")]
         # Reading .port raises ValueError for an invalid port.
-        good = all(part.scheme in ("http", "https") and part.hostname and (part.port or 1) for part in parts)
+        is_valid = all(
+            address.scheme in ("http", "https") and address.hostname and (address.port or 1) for address in addresses
+        )
     except ValueError:
-        good = False
-    if not good:
+        is_valid = False
+    if not is_valid:
         raise UsageError("schema_registry_url is not a url: give http://host:port or https://host:port, with its path")
-    return parts
+    return addresses
 
 
-def _without_credentials(part: SplitResult) -> str:
-    return part._replace(netloc=part.netloc.rpartition("@")[2], query="", fragment="").geturl()
+def _strip_credentials(address: SplitResult) -> str:
+    return address._replace(netloc=address.netloc.rpartition("@")[2], query="", fragment="").geturl()
 
 
-def _hint(status: int) -> str:
+def _format_status_hint(status: int) -> str:
     match status:
         case 401 | 403:
             return " (check the user and password in schema_registry_url)"

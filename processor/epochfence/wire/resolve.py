@@ -24,17 +24,17 @@ from epochfence.wire.shapes import (
     Primitive,
     Record,
     Shape,
-    enum_members,
+    get_enum_members,
+    get_record_class,
     parse_record,
-    record_class,
 )
-from epochfence.wire.walker import MAX_DEPTH, walk
+from epochfence.wire.walker import MAX_DEPTH, validate_value
 
 MAX_SCHEMA_CHARACTERS = 1_000_000
 # The keys that affect decoding. This drops docs, fastavro's "already parsed" markers, and logical types, for which
 # fastavro would return a datetime instead of a long.
-_SCHEMA_PARTS = ("type", "name", "namespace", "aliases", "fields", "symbols", "items", "values", "size", "default")
-_FIELD_PARTS = ("name", "aliases", "default")
+_SCHEMA_KEYS = ("type", "name", "namespace", "aliases", "fields", "symbols", "items", "values", "size", "default")
+_FIELD_KEYS = ("name", "aliases", "default")
 _RANGES = {"int": range(-(1 << 31), 1 << 31), "long": range(-(1 << 63), 1 << 63)}
 
 
@@ -52,121 +52,123 @@ class SchemaResolver:
         classes: Mapping[str, type],
         enums: Mapping[str, type[StrEnum]],
         *,
-        refuse_unrecognized: bool = False,
+        reject_unrecognized: bool = False,
     ) -> None:
         """Raises UnsupportedSchemaError if the reader schema does not match the classes."""
-        self._shape = parse_record(reader_schema)
-        self._converter = _Converter(classes, enums, refuse_unrecognized)
-        self._converter.check(self._shape)
-        self._reader = fastavro.parse_schema(dict(reader_schema))
-        self._named: dict[str, Any] = {}
-        self._writer: Any = None
-        self._failure: str | None = None
+        self._reader_shape = parse_record(reader_schema)
+        self._converter = _Converter(classes, enums, reject_unrecognized)
+        self._converter.validate_classes(self._reader_shape)
+        self._reader_schema = fastavro.parse_schema(dict(reader_schema))
+        self._named_types: dict[str, Any] = {}
+        self._writer_schema: Any = None
+        self._schema_error: str | None = None
         self.writer_shape: Record | None = None
         """The writer's type tree, or None if its schema is invalid or uses types that shapes.py does not support."""
         try:
-            schema = self._copy_writer(writer_schema)
-            self._writer = self._parse_writer(schema)
+            schema = self._load_writer_schema(writer_schema)
+            self._writer_schema = self._parse_writer_schema(schema)
         except DecodeError as error:
-            self._failure = str(error)
+            self._schema_error = str(error)
             return
         with suppress(UnsupportedSchemaError):
             self.writer_shape = parse_record(schema)
 
     def __call__(self, buffer: bytes, offset: int) -> tuple[Any, int]:
         """Return `(value, next_offset)` or raise DecodeError. The caller must check for trailing bytes."""
-        if self._failure is not None:
-            raise DecodeError(self._failure)
-        end = walk(self._writer, self._named, buffer, offset)
+        if self._schema_error is not None:
+            raise DecodeError(self._schema_error)
+        end = validate_value(self._writer_schema, self._named_types, buffer, offset)
         stream = io.BytesIO(buffer[offset:end])
         try:
-            read = fastavro.schemaless_reader(stream, self._writer, self._reader)
+            raw_record = fastavro.schemaless_reader(stream, self._writer_schema, self._reader_schema)
         except MemoryError:  # a local failure must not be logged as UNDECODABLE
             raise
         except Exception as error:  # noqa: BLE001 - the library raises many types for a schema that does not resolve
-            raise DecodeError(f"the writer's schema does not resolve to {self._shape.name}: {_kind(error)}") from None
+            raise DecodeError(
+                f"the writer's schema does not resolve to {self._reader_shape.name}: {_describe_error(error)}"
+            ) from None
         if stream.tell() != end - offset:
             raise DecodeError("the writer's schema does not account for all of the value")
-        return self._converter.convert(self._shape, read), end
+        return self._converter.convert(self._reader_shape, raw_record), end
 
-    def offset_of(self, field: str, buffer: bytes, offset: int) -> int:
+    def find_field_offset(self, field: str, buffer: bytes, offset: int) -> int:
         """Return where `field` starts in the record at `offset`. Raises DecodeError if it cannot be found."""
-        if self._failure is not None:
-            raise DecodeError(self._failure)
-        for written in self._writer["fields"]:
-            if written["name"] == field:
+        if self._schema_error is not None:
+            raise DecodeError(self._schema_error)
+        for writer_field in self._writer_schema["fields"]:
+            if writer_field["name"] == field:
                 return offset
-            offset = walk(written["type"], self._named, buffer, offset)
+            offset = validate_value(writer_field["type"], self._named_types, buffer, offset)
         raise DecodeError(f"the writer's schema has no field {field}")
 
-    def _copy_writer(self, text: str) -> dict[str, Any]:
+    def _load_writer_schema(self, text: str) -> dict[str, Any]:
         if len(text) > MAX_SCHEMA_CHARACTERS:
             raise DecodeError(f"the writer's schema is longer than {MAX_SCHEMA_CHARACTERS} characters")
         try:
             schema = json.loads(text)
         except (ValueError, RecursionError):
             raise DecodeError("the writer's schema is not JSON") from None
-        schema = _copy_schema(schema, 0)
+        schema = _sanitize_schema(schema, 0)
         if not isinstance(schema, dict) or schema.get("type") != "record":
             raise DecodeError("the writer's schema is not a record")
         name = schema.get("name")
-        if not isinstance(name, str) or name.rpartition(".")[2] != self._shape.name:
-            raise DecodeError(f"the writer's schema is not one of {self._shape.name}")
+        if not isinstance(name, str) or name.rpartition(".")[2] != self._reader_shape.name:
+            raise DecodeError(f"the writer's schema is not one of {self._reader_shape.name}")
         return schema
 
-    def _parse_writer(self, schema: dict[str, Any]) -> Any:
+    def _parse_writer_schema(self, schema: dict[str, Any]) -> Any:
         try:
-            return fastavro.parse_schema(schema, named_schemas=self._named)
+            return fastavro.parse_schema(schema, named_schemas=self._named_types)
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - fastavro raises many types for an invalid schema
-            raise DecodeError(f"the writer's schema is not an Avro schema: {_kind(error)}") from None
+            raise DecodeError(f"the writer's schema is not an Avro schema: {_describe_error(error)}") from None
 
 
-def _copy_schema(schema: Any, depth: int) -> Any:
+def _sanitize_schema(schema: Any, depth: int) -> Any:
     if depth > MAX_DEPTH:
         raise DecodeError(f"the writer's schema nests deeper than {MAX_DEPTH}")
     if isinstance(schema, list):
-        return [_copy_schema(branch, depth + 1) for branch in schema]
+        return [_sanitize_schema(branch, depth + 1) for branch in schema]
     if not isinstance(schema, dict):
         return schema
-    copied = {part: schema[part] for part in _SCHEMA_PARTS if part in schema}
-    for part in ("type", "items", "values"):
-        if part in copied:
-            copied[part] = _copy_schema(copied[part], depth + 1)
-    if isinstance(copied.get("fields"), list):
-        copied["fields"] = [_copy_field(field, depth + 1) for field in copied["fields"]]
-    return copied
+    sanitized = {key: schema[key] for key in _SCHEMA_KEYS if key in schema}
+    for key in ("type", "items", "values"):
+        if key in sanitized:
+            sanitized[key] = _sanitize_schema(sanitized[key], depth + 1)
+    if isinstance(sanitized.get("fields"), list):
+        sanitized["fields"] = [_sanitize_field(field, depth + 1) for field in sanitized["fields"]]
+    return sanitized
 
 
-def _copy_field(field: Any, depth: int) -> Any:
+def _sanitize_field(field: Any, depth: int) -> Any:
     if not isinstance(field, dict):
         raise DecodeError("the writer's schema is not an Avro schema: a field is not an object")
-    copied = {part: field[part] for part in _FIELD_PARTS if part in field}
-    return copied | {"type": _copy_schema(field.get("type"), depth)}
+    sanitized = {key: field[key] for key in _FIELD_KEYS if key in field}
+    return sanitized | {"type": _sanitize_schema(field.get("type"), depth)}
 
 
 class _Converter:
     """Converts fastavro's dictionaries to the classes of the protocol and checks every type."""
 
     def __init__(
-        self, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], refuse_unrecognized: bool
+        self, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], reject_unrecognized: bool
     ) -> None:
         self.classes = classes
         self.enums = enums
-        self.refuse_unrecognized = refuse_unrecognized
+        self.reject_unrecognized = reject_unrecognized
 
-    def check(self, shape: Shape) -> None:
+    def validate_classes(self, shape: Shape) -> None:
         """Raise UnsupportedSchemaError unless every record and enum has a matching class."""
         match shape:
             case Record():
-                record_class(shape, self.classes)
+                get_record_class(shape, self.classes)
                 for field in shape.fields:
-                    self.check(field.shape)
+                    self.validate_classes(field.shape)
             case Enum():
-                enum_members(shape, self.enums)
+                get_enum_members(shape, self.enums)
             case Nullable() | Array() | Map():
-                self.check(shape.item)
+                self.validate_classes(shape.item)
 
     def convert(self, shape: Shape, value: Any) -> Any:
         match shape, value:
@@ -182,7 +184,7 @@ class _Converter:
             case Map(), dict():
                 return {key: self.convert(shape.item, item) for key, item in value.items()}
             case Enum(), str():
-                return self.symbol(shape, value)
+                return self.convert_symbol(shape, value)
             case Fixed(), bytes() if len(value) == shape.size:
                 return value
             case Primitive(name="string"), str():
@@ -196,8 +198,8 @@ class _Converter:
             case _:
                 raise DecodeError("the writer's schema gives a value of another type than ours")
 
-    def symbol(self, enum: Enum, value: str) -> StrEnum:
-        if value == UNRECOGNIZED and self.refuse_unrecognized:
+    def convert_symbol(self, enum: Enum, value: str) -> StrEnum:
+        if value == UNRECOGNIZED and self.reject_unrecognized:
             raise DecodeError(f"the enum {enum.name} says {UNRECOGNIZED}, or a symbol that is not known here")
         try:
             return self.enums[enum.name](value)
@@ -205,6 +207,6 @@ class _Converter:
             raise DecodeError(f"the enum {enum.name} has a symbol that is not known here") from None
 
 
-def _kind(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Return only the exception type, because its message may leak the value."""
     return type(error).__name__

@@ -12,7 +12,7 @@ from epochfence.errors import UsageError, require_type
 if TYPE_CHECKING:
     from mypy_extensions import i64  # a machine integer in compiled code
 
-_FACTOR: Final = 0x5BD1E995
+_MULTIPLIER: Final = 0x5BD1E995
 _MASK: Final = 0xFFFFFFFF
 
 
@@ -20,19 +20,19 @@ def murmur2_partition(key: bytes, partition_count: int) -> int:
     """Partition a key with a port of Kafka's `Utils.murmur2`, which confluent_kafka only exposes since 2.13."""
     length: i64 = len(key)
     value: i64 = 0x9747B28C ^ length
-    at: i64 = 0
-    while at + 4 <= length:
-        word = _little_endian(key, at, at + 4) * _FACTOR & _MASK
-        word = (word ^ word >> 24) * _FACTOR & _MASK
-        value = value * _FACTOR & _MASK ^ word
-        at += 4
-    if at < length:
-        value = (value ^ _little_endian(key, at, length)) * _FACTOR & _MASK
-    value = (value ^ value >> 13) * _FACTOR & _MASK
+    offset: i64 = 0
+    while offset + 4 <= length:
+        word = _read_little_endian(key, offset, offset + 4) * _MULTIPLIER & _MASK
+        word = (word ^ word >> 24) * _MULTIPLIER & _MASK
+        value = value * _MULTIPLIER & _MASK ^ word
+        offset += 4
+    if offset < length:
+        value = (value ^ _read_little_endian(key, offset, length)) * _MULTIPLIER & _MASK
+    value = (value ^ value >> 13) * _MULTIPLIER & _MASK
     return int((value ^ value >> 15) & 0x7FFFFFFF) % partition_count
 
 
-def _little_endian(data: bytes, start: "i64", end: "i64") -> "i64":
+def _read_little_endian(data: bytes, start: "i64", end: "i64") -> "i64":
     number: i64 = 0
     while end > start:
         end -= 1
@@ -41,7 +41,7 @@ def _little_endian(data: bytes, start: "i64", end: "i64") -> "i64":
     return number
 
 
-def _first_murmur2(key: bytes, partition_count: int) -> int:
+def _lazy_murmur2(key: bytes, partition_count: int) -> int:
     """On first use, rebind `murmur2` to librdkafka's faster implementation if available."""
     global murmur2
     import confluent_kafka
@@ -50,17 +50,17 @@ def _first_murmur2(key: bytes, partition_count: int) -> int:
     return murmur2(key, partition_count)
 
 
-murmur2: Callable[[bytes, int], int] = _first_murmur2
+murmur2: Callable[[bytes, int], int] = _lazy_murmur2
 
 
-def partition_of(key: bytes, partition_count: int) -> int:
+def partition_for_key(key: bytes, partition_count: int) -> int:
     # Clients of a SQLite log never import confluent_kafka, and the import costs more than thousands of hashes.
     if "confluent_kafka" not in sys.modules:
         return murmur2_partition(key, partition_count)
     return murmur2(key, partition_count)
 
 
-def lies_in(partition: int, key: bytes | None, partition_count: int) -> bool:
+def is_in_partition(partition: int, key: bytes | None, partition_count: int) -> bool:
     return key is not None and murmur2(key, partition_count) == partition
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from epochfence.protocol import decisions, events, records, vocabulary
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
-from epochfence.wire.data_files import preload_schemas, schema_text
+from epochfence.wire.data_files import preload_schemas, read_schema_text
 
 INPUT_TOPICS = ("tool-calls", "timeouts", "results", "compensations")
 """The four input topics without their prefix, in the order in which a checkpoint lists them."""
@@ -20,7 +20,7 @@ EVENT_SCHEMAS = {
 }
 """Topic (without prefix) -> schema. Each topic has one record type."""
 
-TOPIC_OF_EVENT: dict[type, str] = {
+TOPIC_BY_EVENT_CLASS: dict[type, str] = {
     ToolCall: "tool-calls",
     Timeout: "timeouts",
     Result: "results",
@@ -66,7 +66,7 @@ ENUMS: dict[str, type[StrEnum]] = {
 @cache
 def load_schema(name: str) -> dict[str, Any]:
     """Return a bundled schema such as `tool_call` as parsed JSON. The result is shared, so do not mutate it."""
-    schema: dict[str, Any] = json.loads(schema_text(name))
+    schema: dict[str, Any] = json.loads(read_schema_text(name))
     return schema
 
 

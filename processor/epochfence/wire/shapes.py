@@ -75,23 +75,23 @@ Shape = Primitive | Fixed | Enum | Nullable | Array | Map | Record
 
 def parse_record(schema: Mapping[str, Any]) -> Record:
     """Parse a record schema from JSON data, dropping namespaces. Raises UnsupportedSchemaError."""
-    shape = _Parser().shape(schema, "")
+    shape = _Parser().parse(schema, "")
     if not isinstance(shape, Record):
         raise UnsupportedSchemaError(f"a record is needed, not {_describe(shape)}")
     return shape
 
 
-def min_size(shape: Shape) -> int:
+def min_encoded_size(shape: Shape) -> int:
     match shape:
         case Record():
-            return sum(min_size(field.shape) for field in shape.fields)
+            return sum(min_encoded_size(field.shape) for field in shape.fields)
         case Fixed():
             return shape.size
         case _:
             return 1
 
 
-def record_class(record: Record, classes: Mapping[str, type], *, earlier: bool = False) -> type:
+def get_record_class(record: Record, classes: Mapping[str, type], *, is_legacy: bool = False) -> type:
     """Return the record's class, or raise UnsupportedSchemaError if its fields differ from the schema's.
 
     Order matters, because positional construction would silently swap values. A legacy schema may omit fields.
@@ -99,18 +99,20 @@ def record_class(record: Record, classes: Mapping[str, type], *, earlier: bool =
     cls = classes.get(record.name)
     if cls is None:
         raise UnsupportedSchemaError(f"no class for the record {record.name}")
-    names: tuple[str, ...] | None = getattr(cls, "_fields", None)
-    if names is None and dataclasses.is_dataclass(cls):
-        names = tuple(field.name for field in dataclasses.fields(cls) if field.init)
-    expected = tuple(field.name for field in record.fields)
-    if earlier and names is not None:
-        names = tuple(name for name in names if name in expected)
-    if names is not None and names != expected:
-        raise UnsupportedSchemaError(f"{cls.__name__} has the fields {names}, the schema of {record.name} {expected}")
+    class_fields: tuple[str, ...] | None = getattr(cls, "_fields", None)
+    if class_fields is None and dataclasses.is_dataclass(cls):
+        class_fields = tuple(field.name for field in dataclasses.fields(cls) if field.init)
+    schema_fields = tuple(field.name for field in record.fields)
+    if is_legacy and class_fields is not None:
+        class_fields = tuple(name for name in class_fields if name in schema_fields)
+    if class_fields is not None and class_fields != schema_fields:
+        raise UnsupportedSchemaError(
+            f"{cls.__name__} has the fields {class_fields}, the schema of {record.name} {schema_fields}"
+        )
     return cls
 
 
-def enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnum | None, ...]:
+def get_enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnum | None, ...]:
     """Return the enum members in schema order.
 
     The class may lack UNRECOGNIZED, which maps to None. Any other mismatch raises UnsupportedSchemaError.
@@ -118,90 +120,92 @@ def enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnu
     cls = enums.get(enum.name)
     if cls is None:
         raise UnsupportedSchemaError(f"no class for the enum {enum.name}")
-    known = {str(member): member for member in cls}
-    missing = [symbol for symbol in enum.symbols if symbol not in known and symbol != UNRECOGNIZED]
+    members_by_symbol = {str(member): member for member in cls}
+    missing = [symbol for symbol in enum.symbols if symbol not in members_by_symbol and symbol != UNRECOGNIZED]
     if missing:
         raise UnsupportedSchemaError(f"{cls.__name__} lacks the symbols {', '.join(missing)} of {enum.name}")
-    return tuple(known.get(symbol) for symbol in enum.symbols)
+    return tuple(members_by_symbol.get(symbol) for symbol in enum.symbols)
 
 
 class _Parser:
     """A single-use parser that tracks named types to resolve references and detect recursion."""
 
     def __init__(self) -> None:
-        self.named: dict[str, Fixed | Enum | Record] = {}
-        self.open: set[str] = set()
+        self.types_by_full_name: dict[str, Fixed | Enum | Record] = {}
+        self.in_progress: set[str] = set()
 
-    def shape(self, schema: Any, namespace: str) -> Shape:
+    def parse(self, schema: Any, namespace: str) -> Shape:
         match schema:
             case str() if schema in PRIMITIVES:
                 return Primitive(cast(PrimitiveName, schema))
             case str():
-                return self.reference(schema, namespace)
+                return self.resolve_reference(schema, namespace)
             case ["null", item] if item != "null" and not isinstance(item, list):
-                return Nullable(self.shape(item, namespace))
+                return Nullable(self.parse(item, namespace))
             case {"logicalType": _}:
                 raise UnsupportedSchemaError("logical types are not supported: times are plain long milliseconds")
             case {"type": "record" | "enum" | "fixed"}:
-                return self.definition(schema, namespace)
+                return self.parse_definition(schema, namespace)
             case {"type": "array", "items": items}:
-                return self.array(items, namespace)
+                return self.parse_array(items, namespace)
             case {"type": "map", "values": values}:
-                return Map(self.shape(values, namespace))
+                return Map(self.parse(values, namespace))
             case {"type": str() as name}:
-                return self.shape(name, namespace)
+                return self.parse(name, namespace)
             case _:
                 raise UnsupportedSchemaError(f"a type that is not supported: {_describe(schema)}")
 
-    def reference(self, name: str, namespace: str) -> Shape:
-        full = _full_name(name, namespace)
-        if full in self.open:
+    def resolve_reference(self, name: str, namespace: str) -> Shape:
+        full_name = _full_name(name, namespace)
+        if full_name in self.in_progress:
             raise UnsupportedSchemaError(f"{name} contains itself: recursive types are not supported")
-        if full not in self.named:
+        if full_name not in self.types_by_full_name:
             raise UnsupportedSchemaError(f"a type that is not supported or not defined: {name}")
-        return self.named[full]
+        return self.types_by_full_name[full_name]
 
-    def array(self, items: Any, namespace: str) -> Shape:
-        item = self.shape(items, namespace)
-        if min_size(item) == 0:
+    def parse_array(self, items: Any, namespace: str) -> Shape:
+        item = self.parse(items, namespace)
+        if min_encoded_size(item) == 0:
             raise UnsupportedSchemaError("an array of items without bytes has no bound and is not supported")
         return Array(item)
 
-    def definition(self, schema: Mapping[str, Any], namespace: str) -> Shape:
+    def parse_definition(self, schema: Mapping[str, Any], namespace: str) -> Shape:
         name = schema.get("name")
         if not isinstance(name, str) or not all(_NAME.fullmatch(part) for part in name.split(".")):
             raise UnsupportedSchemaError(f"not a type name: {_describe(name)}")
-        full = _full_name(name, schema.get("namespace", namespace))
-        short = full.rpartition(".")[2]
-        if full in self.open or any(taken.rpartition(".")[2] == short for taken in self.named):
-            raise UnsupportedSchemaError(f"two types have the name {short}")
-        self.open.add(full)
-        self.named[full] = shape = self.body(short, full.rpartition(".")[0], schema)
-        self.open.discard(full)
+        full_name = _full_name(name, schema.get("namespace", namespace))
+        short_name = full_name.rpartition(".")[2]
+        if full_name in self.in_progress or any(
+            existing.rpartition(".")[2] == short_name for existing in self.types_by_full_name
+        ):
+            raise UnsupportedSchemaError(f"two types have the name {short_name}")
+        self.in_progress.add(full_name)
+        self.types_by_full_name[full_name] = shape = self.parse_body(short_name, full_name.rpartition(".")[0], schema)
+        self.in_progress.discard(full_name)
         return shape
 
-    def body(self, name: str, namespace: str, schema: Mapping[str, Any]) -> Fixed | Enum | Record:
+    def parse_body(self, name: str, namespace: str, schema: Mapping[str, Any]) -> Fixed | Enum | Record:
         match schema:
             case {"type": "fixed", "size": int() as size} if size > 0:
                 return Fixed(name, size)
-            case {"type": "enum", "symbols": [*symbols]} if symbols and all(map(_is_name, symbols)):
+            case {"type": "enum", "symbols": [*symbols]} if symbols and all(map(_is_valid_name, symbols)):
                 return Enum(name, tuple(symbols))
             case {"type": "record", "fields": [*fields]}:
-                return Record(name, tuple(self.field(name, field, namespace) for field in fields))
+                return Record(name, tuple(self.parse_field(name, field, namespace) for field in fields))
             case _:
                 raise UnsupportedSchemaError(f"the type {name} is not well formed")
 
-    def field(self, record: str, field: Any, namespace: str) -> Field:
+    def parse_field(self, record_name: str, field: Any, namespace: str) -> Field:
         name = field.get("name") if isinstance(field, Mapping) else None
         if not isinstance(name, str) or not _FIELD_NAME.fullmatch(name) or keyword.iskeyword(name):
-            raise UnsupportedSchemaError(f"a field of {record} is not well formed: {_describe(name)}")
+            raise UnsupportedSchemaError(f"a field of {record_name} is not well formed: {_describe(name)}")
         try:
-            return Field(name, self.shape(field.get("type"), namespace))
+            return Field(name, self.parse(field.get("type"), namespace))
         except UnsupportedSchemaError as error:
-            raise UnsupportedSchemaError(f"{record}.{name}: {error}") from None
+            raise UnsupportedSchemaError(f"{record_name}.{name}: {error}") from None
 
 
-def _is_name(name: Any) -> bool:
+def _is_valid_name(name: Any) -> bool:
     return isinstance(name, str) and _NAME.fullmatch(name) is not None
 
 
@@ -209,11 +213,11 @@ def _full_name(name: str, namespace: str) -> str:
     return name if "." in name or not namespace else f"{namespace}.{name}"
 
 
-def _describe(thing: object) -> str:
-    return repr(thing)[:80]
+def _describe(value: object) -> str:
+    return repr(value)[:80]
 
 
-def annotation(shape: Shape) -> str:
+def to_annotation(shape: Shape) -> str:
     """Return the Python type annotation for a shape, as source code."""
     match shape:
         case Primitive():
@@ -223,8 +227,8 @@ def annotation(shape: Shape) -> str:
         case Enum() | Record():
             return shape.name
         case Nullable():
-            return f"{annotation(shape.item)} | None"
+            return f"{to_annotation(shape.item)} | None"
         case Array():
-            return f"tuple[{annotation(shape.item)}, ...]"
+            return f"tuple[{to_annotation(shape.item)}, ...]"
         case Map():
-            return f"dict[str, {annotation(shape.item)}]"
+            return f"dict[str, {to_annotation(shape.item)}]"

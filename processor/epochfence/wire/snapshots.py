@@ -13,13 +13,13 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.snapshot import Snapshot, SnapshotEntry
 from epochfence.wire.errors import DecodeError
 
-_FORMAT = 5
+_FORMAT_VERSION = 5
 _MAX_JSON_BYTES = 16 << 20
 
 
 def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
     fields = {
-        "format": _FORMAT,
+        "format": _FORMAT_VERSION,
         "chain": checkpoint.chain.decisions.hex(),
         "read_from": snapshot.read_from_seq,
         "calls": [[entry.tool, entry.incarnation, entry.marks, entry.omitted] for entry in snapshot.entries],
@@ -30,26 +30,30 @@ def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
 def decode_snapshot(header: bytes, checkpoint: Checkpoint | None) -> Snapshot:
     """Decode a header value. Raises DecodeError if it is corrupt or was not written for `checkpoint`."""
     try:
-        unpacker = zlib.decompressobj()
-        text = unpacker.decompress(header, _MAX_JSON_BYTES)
-        fields = json.loads(text) if unpacker.eof else {}
-        origin = fields["format"], fields["chain"]
+        decompressor = zlib.decompressobj()
+        text = decompressor.decompress(header, _MAX_JSON_BYTES)
+        fields = json.loads(text) if decompressor.eof else {}
+        format_and_chain = fields["format"], fields["chain"]
         read_from_seq = fields["read_from"]
-        entries = [SnapshotEntry(*stored) for stored in fields["calls"]]
+        entries = [SnapshotEntry(*row) for row in fields["calls"]]
     except (zlib.error, ValueError, KeyError, TypeError, RecursionError):
         raise DecodeError("its bytes are damaged") from None
-    if checkpoint is None or origin != (_FORMAT, checkpoint.chain.decisions.hex()):
+    if checkpoint is None or format_and_chain != (_FORMAT_VERSION, checkpoint.chain.decisions.hex()):
         raise DecodeError("it belongs to another decision, or has an unknown format")
-    is_valid = _is_mark(read_from_seq, checkpoint.seq) and read_from_seq > 0
-    if not is_valid or not all(_is_valid(entry, checkpoint.seq) for entry in entries):
+    has_valid_start = _is_valid_mark(read_from_seq, checkpoint.seq) and read_from_seq > 0
+    if not has_valid_start or not all(_is_valid_entry(entry, checkpoint.seq) for entry in entries):
         raise DecodeError("it has a value that is out of range")
     return Snapshot(checkpoint.seq, read_from_seq, entries)
 
 
-def _is_valid(entry: SnapshotEntry, seq: int) -> bool:
+def _is_valid_entry(entry: SnapshotEntry, max_seq: int) -> bool:
     types = [type(value) for value in (entry.tool, entry.incarnation, entry.marks, entry.omitted)]
-    return types == [str, int, list, int] and bool(entry.marks) and all(_is_mark(mark, seq) for mark in entry.marks)
+    return (
+        types == [str, int, list, int]
+        and bool(entry.marks)
+        and all(_is_valid_mark(mark, max_seq) for mark in entry.marks)
+    )
 
 
-def _is_mark(value: Any, seq: int) -> bool:
-    return type(value) is int and 0 < abs(value) <= seq
+def _is_valid_mark(value: Any, max_seq: int) -> bool:
+    return type(value) is int and 0 < abs(value) <= max_seq

@@ -11,9 +11,9 @@ from typing import Any, cast
 from epochfence.wire.shapes import Record
 
 
-def function_name(does: str, record: Record, version: str) -> str:
+def codec_function_name(operation: str, record: Record, version: str) -> str:
     """Return a name such as `decode_Decision`, or `decode_Decision_1` for a legacy schema version."""
-    return f"{does}_{record.name}{version and f'_{version}'}"
+    return f"{operation}_{record.name}{version and f'_{version}'}"
 
 
 class SourceBuilder:
@@ -31,38 +31,38 @@ class SourceBuilder:
     def line(self, text: str = "") -> None:
         self.lines.append("    " * self._depth + text if text else "")
 
-    def listed(self, texts: Iterable[str]) -> None:
+    def comma_lines(self, texts: Iterable[str]) -> None:
         for text in texts:
             self.line(f"{text},")
 
     @contextmanager
-    def block(self, opening: str) -> Iterator[None]:
+    def block(self, header: str) -> Iterator[None]:
         """Emit `header` and indent the lines emitted inside the `with` body."""
-        self.line(opening)
+        self.line(header)
         self._depth += 1
         yield
         self._depth -= 1
 
     def bind(self, name: str, value: object) -> str:
         """Add `value` to the globals and return its name, suffixed if `name` clashes with a global or builtin."""
-        candidate, number = name, 1
+        candidate, suffix = name, 1
         while self.globals.get(candidate, getattr(builtins, candidate, value)) is not value:
-            number += 1
-            candidate = f"{name}_{number}"
+            suffix += 1
+            candidate = f"{name}_{suffix}"
         self.globals[candidate] = value
         return candidate
 
-    def text(self) -> str:
+    def render(self) -> str:
         return "\n".join(self.lines) + "\n"
 
-    def function(self) -> Callable[..., Any]:
+    def build_function(self) -> Callable[..., Any]:
         """Execute the source and return the function, with the code attached as `.source`."""
-        source = self.text()
+        source = self.render()
         filename = f"<{self.name}>"
         linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
         flags = __future__.annotations.compiler_flag
         # Every identifier taken from the schema was validated by shapes.py.
         exec(compile(source, filename, "exec", flags), self.globals)
-        built = self.globals[self.name]
-        built.source = source
-        return cast(Callable[..., Any], built)
+        function = self.globals[self.name]
+        function.source = source
+        return cast(Callable[..., Any], function)

@@ -18,63 +18,65 @@ if TYPE_CHECKING:
 
 _INT_MIN: Final = -(1 << 31)
 _INT_MAX: Final = (1 << 31) - 1
-_ALL_BUT_SIGN: Final = (1 << 63) - 1
+_LOW_63_BITS: Final = (1 << 63) - 1
 # Payload bits in a pair of varint bytes.
 _PAIR_BITS: Final = 14
-_PAIR: Final = 1 << _PAIR_BITS
-_PAIR_MASK: Final = _PAIR - 1
+_PAIR_LIMIT: Final = 1 << _PAIR_BITS
+_PAIR_MASK: Final = _PAIR_LIMIT - 1
 
 ONE_BYTE: Final[tuple[int | None, ...]] = tuple((n >> 1) ^ -(n & 1) if n < 128 else None for n in range(256))
 """The value of a single-byte varint, indexed by that byte. None if the continuation bit is set."""
 
 # Encodings of each 14-bit group: when more bytes follow, and when it ends the varint.
-_MORE: Final[tuple[bytes, ...]] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR))
-_LAST: Final[tuple[bytes, ...]] = tuple(bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_PAIR))
+_CONTINUED: Final[tuple[bytes, ...]] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR_LIMIT))
+_FINAL: Final[tuple[bytes, ...]] = tuple(
+    bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_PAIR_LIMIT)
+)
 # Indexed by the low 13 bits of a non-negative value, whose zigzag form is twice the value.
-_MORE_OF_POSITIVE: Final = _MORE[::2]
-_POSITIVE_MASK: Final = _PAIR // 2 - 1
+_FIRST_PAIR: Final = _CONTINUED[::2]
+_FIRST_PAIR_MASK: Final = _PAIR_LIMIT // 2 - 1
 
-SMALL_LIMIT: Final = _PAIR // 2
-SMALL: Final[tuple[bytes, ...]] = _LAST[::2]
+SMALL_LIMIT: Final = _PAIR_LIMIT // 2
+SMALL: Final[tuple[bytes, ...]] = _FINAL[::2]
 """The encodings of `range(SMALL_LIMIT)`."""
 
 
-def read_long(buffer: bytes, i: int) -> tuple[int, int]:
-    byte: i64 = buffer[i]
-    n: i64 = byte & 127
+def read_long(buffer: bytes, offset: int) -> tuple[int, int]:
+    byte: i64 = buffer[offset]
+    zigzag: i64 = byte & 127
     shift: i64 = 7
     while byte > 127:
-        i += 1
-        byte = buffer[i]
-        n |= (byte & 127) << shift
+        offset += 1
+        byte = buffer[offset]
+        zigzag |= (byte & 127) << shift
         if shift == 63 and byte > 1:  # the tenth byte may hold only one bit
-            raise DecodeError(f"the number that ends at byte {i} has more than 64 bits")
+            raise DecodeError(f"the number that ends at byte {offset} has more than 64 bits")
         shift += 7
     # Under mypyc the shift is signed, so mask off the extended sign bit.
-    return (n >> 1 & _ALL_BUT_SIGN) ^ -(n & 1), i + 1
+    return (zigzag >> 1 & _LOW_63_BITS) ^ -(zigzag & 1), offset + 1
 
 
-def read_int(buffer: bytes, i: int) -> tuple[int, int]:
-    n, after = read_long(buffer, i)
-    if not _INT_MIN <= n <= _INT_MAX:
-        raise DecodeError(f"the number at byte {i} does not fit in 32 bits")
-    return n, after
+def read_int(buffer: bytes, offset: int) -> tuple[int, int]:
+    value, next_offset = read_long(buffer, offset)
+    if not _INT_MIN <= value <= _INT_MAX:
+        raise DecodeError(f"the number at byte {offset} does not fit in 32 bits")
+    return value, next_offset
 
 
-def read_length(buffer: bytes, i: int) -> tuple[int, int]:
+def read_length(buffer: bytes, offset: int) -> tuple[int, int]:
     """Read a length prefix and check that the buffer has that many bytes left."""
-    n, after = read_long(buffer, i)
-    if not 0 <= n <= len(buffer) - after:
-        raise DecodeError(f"the length at byte {i} is negative or goes beyond the end")
-    return n, after
+    length, next_offset = read_long(buffer, offset)
+    if not 0 <= length <= len(buffer) - next_offset:
+        raise DecodeError(f"the length at byte {offset} is negative or goes beyond the end")
+    return length, next_offset
 
 
-def read_branch(buffer: bytes, i: int) -> tuple[int, int]:
+def read_branch(buffer: bytes, offset: int) -> tuple[int, int]:
     """Read the branch index of a ["null", X] union."""
-    n, after = read_long(buffer, i)
-    if n not in (0, 1):
-        raise DecodeError(f"the union at byte {i} has no such branch")
-    return n, after
+    branch, next_offset = read_long(buffer, offset)
+    if branch not in (0, 1):
+        raise DecodeError(f"the union at byte {offset} has no such branch")
+    return branch, next_offset
 
 
 def write_long(value: int) -> bytes:
@@ -83,16 +85,16 @@ def write_long(value: int) -> bytes:
         if value < SMALL_LIMIT:
             return SMALL[value]
         if value < 1 << 27:
-            return _MORE_OF_POSITIVE[value & _POSITIVE_MASK] + _LAST[value >> 13]
-        return _MORE_OF_POSITIVE[value & _POSITIVE_MASK] + _MORE[value >> 13 & _PAIR_MASK] + _LAST[value >> 27]
-    n = value << 1 if value >= 0 else ~(value << 1)
-    if n >= 1 << 64:
+            return _FIRST_PAIR[value & _FIRST_PAIR_MASK] + _FINAL[value >> 13]
+        return _FIRST_PAIR[value & _FIRST_PAIR_MASK] + _CONTINUED[value >> 13 & _PAIR_MASK] + _FINAL[value >> 27]
+    zigzag = value << 1 if value >= 0 else ~(value << 1)
+    if zigzag >= 1 << 64:
         raise EncodeError("a number does not fit in 64 bits")
     parts = []
-    while n >= _PAIR:
-        parts.append(_MORE[n & _PAIR_MASK])
-        n >>= _PAIR_BITS
-    parts.append(_LAST[n])
+    while zigzag >= _PAIR_LIMIT:
+        parts.append(_CONTINUED[zigzag & _PAIR_MASK])
+        zigzag >>= _PAIR_BITS
+    parts.append(_FINAL[zigzag])
     return b"".join(parts)
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from confluent_kafka import Producer
 
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 from tests.support.chaos import table
 from tests.support.chaos.harness import proxied_cluster
 from tests.support.chaos.proxy import Proxy
@@ -58,7 +58,7 @@ def fill(sandbox: Sandbox, count: int) -> None:
             builders.compensation(1, call_id=name),
         )
         values += [
-            (sandbox.prefix + TOPIC_OF_EVENT[type(event)], encode_event(event), name.encode()) for event in events
+            (sandbox.prefix + TOPIC_BY_EVENT_CLASS[type(event)], encode_event(event), name.encode()) for event in events
         ]
     for number in range(count):
         topic, value, key = values[number % len(values)]

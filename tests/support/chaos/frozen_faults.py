@@ -16,7 +16,7 @@ from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, sender_config
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 from tests.support.chaos.stage import AT_WORK_WITHIN_S, PARTITIONS, Stage
 from tests.support.logs import builders
 from tests.support.processes.faust_worker import FaustWorker
@@ -146,7 +146,7 @@ def _send(stage: Stage, bootstrap: str, events: Iterable[Event]) -> None:
     """Send with a new producer, which does not know the frozen broker."""
     producer = Producer(sender_config(_settings(stage, bootstrap), bootstrap))
     for event in events:
-        producer.produce(stage.topic(TOPIC_OF_EVENT[type(event)]), encode_event(event), event.call_id.encode())
+        producer.produce(stage.topic(TOPIC_BY_EVENT_CLASS[type(event)]), encode_event(event), event.call_id.encode())
         stage.sent += 1
     assert producer.flush(60) == 0
 

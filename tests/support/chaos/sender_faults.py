@@ -8,7 +8,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import encode_event
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 from tests.support.chaos.newer_sender import NEW_SYMBOL, NewerToolCall
 from tests.support.chaos.stage import PARTITIONS, Stage
 from tests.support.logs import builders
@@ -167,7 +167,7 @@ def a_body_of_5_mb(stage: Stage) -> str:
         sender = Producer({"bootstrap.servers": stage.sandbox.bootstrap, "message.max.bytes": 64 << 20, "acks": "all"})
         try:
             sender.produce(
-                stage.topic(TOPIC_OF_EVENT[type(huge)]),
+                stage.topic(TOPIC_BY_EVENT_CLASS[type(huge)]),
                 encode_event(huge),
                 b"huge",
                 on_delivery=lambda error, _: refused.append(error),

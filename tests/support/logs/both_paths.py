@@ -15,9 +15,9 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import MAX_TIMEOUT_MS, Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.wire.codec import NoLookup, OutputDecoder, SchemaLookup, encode_event, event_decoders
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.codec import NoLookup, OutputDecoder, SchemaLookup, build_event_decoders, encode_event
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs.memory_log import FACTS
 from tests.support.logs.memory_store import MemoryStore
 from tests.support.logs.registered_schemas import RegisteredSchemas
@@ -34,7 +34,7 @@ class Arrived(NamedTuple):
 
 
 def arrived(event: Event) -> Arrived:
-    return Arrived(INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event))
+    return Arrived(INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event))
 
 
 class Side:
@@ -47,7 +47,7 @@ class Side:
         self.disk = MemoryStore()
         self.closed = StoredTable(number, self.disk, OutputDecoder(lookup)) if on_disk else MemoryTable()
         state = TaskState(self.partition, RunningChain(), [0] * len(INPUT_TOPICS), self.closed)
-        self.task = PartitionTask(number, facts, parameters, event_decoders(lookup), state, fused=fused)
+        self.task = PartitionTask(number, facts, parameters, build_event_decoders(lookup), state, fused=fused)
         self.written: list[tuple[str, bytes, bytes | None]] = []
 
     def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
@@ -137,7 +137,7 @@ _LABELS = (
 def _in_partition(stem: str, size: int = 0, number: int = 1) -> str:
     """An id that begins with `stem`, and belongs to this one of two partitions."""
     ids = (f"{stem}{count}".ljust(size, "-") for count in range(100))
-    return next(call_id for call_id in ids if partition_of(call_id.encode(), 2) == number)
+    return next(call_id for call_id in ids if partition_for_key(call_id.encode(), 2) == number)
 
 
 _CALL_IDS = [_in_partition(stem) for stem in ("a", "bb", "ccc", "dddd", "grüße/", "a long id of a call/", "~ledger/c")]

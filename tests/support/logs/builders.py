@@ -11,7 +11,7 @@ from epochfence.protocol.fold import match_row
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 CALL_ID = "7"
 HELD = b"seat 12 held"
@@ -86,7 +86,7 @@ class Log:
 
     def at(self, event: Event, timestamp_ms: int) -> Input:
         """Where the next event would stand."""
-        topic = "epochfence." + TOPIC_OF_EVENT[type(event)]
+        topic = "epochfence." + TOPIC_BY_EVENT_CLASS[type(event)]
         return Input(topic, 0, len(self.decisions), timestamp_ms, event.event_id)
 
     def say(self, event: Event, timestamp_ms: int = 0) -> Decision:

@@ -11,8 +11,8 @@ from epochfence.protocol.partition import Partition
 from epochfence.wire.codec import (
     NoLookup,
     OutputDecoder,
+    build_event_decoders,
     encode_event,
-    event_decoders,
 )
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import call, result, timeout
@@ -39,7 +39,7 @@ def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
         0,
         facts,
         Parameters(),
-        event_decoders(NoLookup()),
+        build_event_decoders(NoLookup()),
         TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS)),
     )
     said = (("tool-calls", call()), ("timeouts", timeout(1)), ("results", result(1)))
@@ -57,5 +57,5 @@ def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
 
 
 def start(log: MemoryLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP) -> RecoveryResult:
-    decoders, outputs = event_decoders(NoLookup()), OutputDecoder(NoLookup())
+    decoders, outputs = build_event_decoders(NoLookup()), OutputDecoder(NoLookup())
     return Recovery(0, log, facts, Parameters(), decoders, outputs, group).run()

@@ -44,13 +44,13 @@ def rewrite(directory: Path, topic: str, change: Callable[[list[LogRecord]], obj
 
 def decision_in(record: LogRecord) -> Decision:
     """What a record of `decisions` says."""
-    return OutputDecoder(NoLookup()).decision(record.value)
+    return OutputDecoder(NoLookup()).decode_decision(record.value)
 
 
 def with_decision(record: LogRecord, **fields: Any) -> LogRecord:
     """A record of `decisions` that says something else in these fields."""
     decision = replace(decision_in(record), **fields)
     encoder = DecisionEncoder()
-    body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
-    value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
+    body = encoder.encode_for_chain(replace(decision, decided_at_ms=0, checkpoint=None))
+    value = encoder.build_value(body, encoder.encode_trailer(decision.decided_at_ms, decision.checkpoint))
     return record._replace(value=value, key=decision.call_id.encode())

@@ -17,7 +17,7 @@ from epochfence.protocol.events import Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 PREFIX = "epochfence."
 DAY_MS = 86_400_000
@@ -59,11 +59,11 @@ class FastLog:
     def send(self, *events):
         """Decide the events in one transaction. Returns their decisions in the same order."""
         said = [
-            EventToAppend(0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(one)]), *encode_record(one, PREFIX))
+            EventToAppend(0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(one)]), *encode_record(one, PREFIX))
             for one in events
         ]
         self.now_ms += 1
-        found = [self._decoder.decision(one.value) for one in self.decider.decide(said).decisions]
+        found = [self._decoder.decode_decision(one.value) for one in self.decider.decide(said).decisions]
         by_id = {one.input.event_id: one for one in found}
         return [by_id[event.event_id] for event in events]
 

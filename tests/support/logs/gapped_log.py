@@ -31,7 +31,7 @@ class GappedLog(MemoryLog):
         self.earliest[topic] = last + 1
 
     def decisions(self) -> list[Decision]:
-        return [OUTPUTS.decision(record.value) for record in self.topics[FACTS.decisions_topic]]
+        return [OUTPUTS.decode_decision(record.value) for record in self.topics[FACTS.decisions_topic]]
 
 
 class Seen:

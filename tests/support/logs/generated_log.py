@@ -11,9 +11,9 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.partition import Partition
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.wire.codec import NoLookup, SchemaLookup, encode_event, event_decoders
-from epochfence.wire.jsonl import LineError, read_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.codec import NoLookup, SchemaLookup, build_event_decoders, encode_event
+from epochfence.wire.jsonl import LineError, parse_event_line
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.independent.generate import Generator
 from tests.support.logs.memory_archive import own_schema_records
 from tests.support.logs.memory_log import FACTS, PREFIX, MemoryLog
@@ -31,18 +31,18 @@ def fill(log: MemoryLog, seed: int, count: int, ledgers: bool = False) -> None:
     for number, line in enumerate(Generator(seed, RETENTION_MS, ledgers=ledgers).lines(count)):
         fold.decide(line)
         try:
-            read = read_event(line, number)
+            read = parse_event_line(line, number)
         except LineError:
             topic = PREFIX + rng.choice(INPUT_TOPICS)
             log.append(topic, number, 0, rng.choice([None, b"", b"7", b"\xff"]), rng.choice([None, b"", line]))
             continue
         event = read.event
-        if read.incarnation_left_out:
+        if read.incarnation_omitted:
             assert isinstance(event, Result | Compensation)
             record = fold.partition.calls.get(event.call_id)
             event.incarnation = -1 if record is None or record.incarnation is None else record.incarnation
         key = event.call_id.encode() if rng.random() < 0.98 else rng.choice([None, b"elsewhere"])
-        log.append(PREFIX + TOPIC_OF_EVENT[type(event)], number, read.timestamp_ms, key, encode_event(event))
+        log.append(PREFIX + TOPIC_BY_EVENT_CLASS[type(event)], number, read.timestamp_ms, key, encode_event(event))
 
 
 class GeneratedArchive:
@@ -62,7 +62,7 @@ class GeneratedArchive:
 
     def _decide(self, rng: random.Random) -> None:
         state = TaskState(Partition(PARAMETERS), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
-        task = PartitionTask(0, FACTS, PARAMETERS, event_decoders(self.lookup), state)
+        task = PartitionTask(0, FACTS, PARAMETERS, build_event_decoders(self.lookup), state)
         for number, topic in enumerate(FACTS.input_topics):
             for record in self.log.topics[topic]:
                 task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)

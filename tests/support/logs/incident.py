@@ -29,7 +29,7 @@ def acted_out(seed: int, events: int = 300, retention_ms: int = 400) -> MemoryAr
     for number in range(events):
         said = _said(chance, archive.now_ms, standing, number)
         archive.say(said if number % 40 else b"poison")
-        decision = decoder.decision(archive.topics[DECISIONS][-1].value)
+        decision = decoder.decode_decision(archive.topics[DECISIONS][-1].value)
         if decision.call_seq:
             standing[decision.call_id] = decision
     return archive
@@ -73,7 +73,7 @@ class Row(NamedTuple):
 def rows(archive: MemoryArchive, since_ms: int = 0, until_ms: int = 2**62) -> list[Row]:
     """The decisions of a range."""
     decoder = OutputDecoder(archive.lookup)
-    found = [Row(r.timestamp_ms, decoder.decision(r.value)) for r in archive.topics[DECISIONS]]
+    found = [Row(r.timestamp_ms, decoder.decode_decision(r.value)) for r in archive.topics[DECISIONS]]
     return [row for row in found if since_ms <= row.timestamp_ms < until_ms]
 
 

@@ -9,8 +9,8 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
 from epochfence.testing.memory_partition import MemoryPartition
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 _LATER_MS = 1_000
 
@@ -54,8 +54,8 @@ class KeptCluster(MemoryCluster):
         if isinstance(what, int):
             self._partitions[what].decide(at_ms, at_ms / 1000)
         else:
-            number = partition_of(what.call_id.encode(), self.facts.partition_count)
-            self._partitions[number].append(self.prefix + TOPIC_OF_EVENT[type(what)], what, at_ms)
+            number = partition_for_key(what.call_id.encode(), self.facts.partition_count)
+            self._partitions[number].append(self.prefix + TOPIC_BY_EVENT_CLASS[type(what)], what, at_ms)
 
     def at_rest(self) -> bool:
         """Whether every call has come to its end."""

@@ -30,8 +30,8 @@ from confluent_kafka import KafkaError, Message, Producer
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.wire.codec import encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs.poison import POISON, Record
 
 ACKNOWLEDGED_WITHIN_S = 60.0
@@ -200,7 +200,7 @@ class Load:
             if opens:
                 call.incarnation = message.offset()
 
-        topic = TOPIC_OF_EVENT[type(event)]
+        topic = TOPIC_BY_EVENT_CLASS[type(event)]
         self._send(producer, topic, event.call_id.encode(), encode_event(event), then=acknowledged)
 
     # ---- events ---------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ class Load:
         record = POISON[kind](self._random, key, value) if kind in POISON else Record(key, value)
         place = None
         if record.partitions_off:
-            place = (partition_of(key, self._partition_count) + record.partitions_off) % self._partition_count
+            place = (partition_for_key(key, self._partition_count) + record.partitions_off) % self._partition_count
         producer = self._crc32 if record.by_crc32 else self._plain
         self._send(producer, topic, record.key, record.value, partition=place)
 

@@ -23,13 +23,13 @@ from epochfence.wire.codec import (
     NoLookup,
     OutputDecoder,
     SchemaLookup,
+    build_event_decoders,
     encode_checkpoint,
     encode_event,
-    event_decoders,
 )
-from epochfence.wire.data_files import schema_names, schema_text
+from epochfence.wire.data_files import read_schema_text, schema_names
 from epochfence.wire.fingerprint import schema_key
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.independent.log import Log, Record
 from tests.support.logs.builders import CALL_ID, call, result
 
@@ -63,7 +63,7 @@ class MemoryArchive:
         self._go_on(parameters, TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS)))
 
     def _go_on(self, parameters: Parameters, state: TaskState) -> None:
-        self._task = PartitionTask(0, self.facts, parameters, event_decoders(self.lookup), state)
+        self._task = PartitionTask(0, self.facts, parameters, build_event_decoders(self.lookup), state)
 
     @classmethod
     def continuing(cls, archive: Archive, parameters: Parameters | None = None) -> MemoryArchive:
@@ -82,7 +82,7 @@ class MemoryArchive:
         """Another slot takes the partition over, and reads it from the log."""
         parameters, outputs = parameters or Parameters(), OutputDecoder(self.lookup)
         nothing = (0,) * len(INPUT_TOPICS)
-        recovery = Recovery(0, self, self.facts, parameters, event_decoders(self.lookup), outputs, nothing)
+        recovery = Recovery(0, self, self.facts, parameters, build_event_decoders(self.lookup), outputs, nothing)
         recovered = recovery.run()
         if recovered.rewrite is not None:
             for key, value in encode_table_rows(recovered.rewrite.records, recovered.rewrite.checkpoint):
@@ -165,7 +165,7 @@ class MemoryArchive:
     # ---- damage -------------------------------------------------------------------------------------------------
 
     def decisions(self) -> Sequence[Decision]:
-        return [OutputDecoder(self.lookup).decision(record.value) for record in self.topics[DECISIONS]]
+        return [OutputDecoder(self.lookup).decode_decision(record.value) for record in self.topics[DECISIONS]]
 
     def edit(self, index: int, **fields: Any) -> None:
         """Rewrite a decision with other fields, its checkpoint as it was."""
@@ -175,8 +175,8 @@ class MemoryArchive:
         record = self.topics[DECISIONS][index]
         decision = change(self.decisions()[index])
         encoder = DecisionEncoder()
-        body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
-        value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
+        body = encoder.encode_for_chain(replace(decision, decided_at_ms=0, checkpoint=None))
+        value = encoder.build_value(body, encoder.encode_trailer(decision.decided_at_ms, decision.checkpoint))
         self.topics[DECISIONS][index] = record._replace(value=value, key=decision.call_id.encode())
 
     def seal(self) -> None:
@@ -184,7 +184,7 @@ class MemoryArchive:
         chain, encoder, point = RunningChain(INITIAL_CHAIN), DecisionEncoder(), None
         inputs = {(topic, record.offset): record for topic in NAMES for record in self.topics[topic]}
         for index, decision in enumerate(self.decisions()):
-            chain.add_decision(encoder.body(replace(decision, decided_at_ms=0, checkpoint=None)))
+            chain.add_decision(encoder.encode_for_chain(replace(decision, decided_at_ms=0, checkpoint=None)))
             record = inputs.get((decision.input.topic, decision.input.offset))
             if record is not None:
                 chain.add_input(decision.input.topic.encode(), record.offset, record.key, record.value)
@@ -206,9 +206,9 @@ def asked_about() -> MemoryArchive:
 
 def own_schema_records() -> list[LogRecord]:
     """The topic `schemas`, as `topics apply` leaves it."""
-    texts = [schema_text(name) for name in schema_names()]
+    texts = [read_schema_text(name) for name in schema_names()]
     return [LogRecord(offset, 0, schema_key(text).encode(), text.encode()) for offset, text in enumerate(texts)]
 
 
 def _as_record(event: Event) -> tuple[str, bytes, bytes]:
-    return TOPIC_OF_EVENT[type(event)], event.call_id.encode(), encode_event(event)
+    return TOPIC_BY_EVENT_CLASS[type(event)], event.call_id.encode(), encode_event(event)

@@ -4,7 +4,7 @@ import json
 
 from epochfence.log import memory
 from epochfence.log.interface import TopicFacts
-from epochfence.wire.codec import frame
+from epochfence.wire.codec import get_frame
 from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.independent.log import Log, Record
 
@@ -38,4 +38,4 @@ class MemoryLog(memory.MemoryLog):
 
     @staticmethod
     def _schema(offset: int, name: str) -> Record:
-        return Record(offset, 0, frame(name)[2:].hex().encode(), json.dumps(load_schema(name)).encode())
+        return Record(offset, 0, get_frame(name)[2:].hex().encode(), json.dumps(load_schema(name)).encode())

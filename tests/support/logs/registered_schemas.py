@@ -12,18 +12,18 @@ import fastavro
 
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Event
-from epochfence.wire.data_files import schema_in, schema_text
-from epochfence.wire.schemas import EVENT_SCHEMAS, TOPIC_OF_EVENT
+from epochfence.wire.data_files import read_schema_text, versioned_schema_name
+from epochfence.wire.schemas import EVENT_SCHEMAS, TOPIC_BY_EVENT_CLASS
 
 Schema = dict[str, Any]
 
 
 def _rewritten(name: str, old: str, new: str) -> Schema:
-    return json.loads(json.dumps(json.loads(schema_text(name))).replace(old, new))
+    return json.loads(json.dumps(json.loads(read_schema_text(name))).replace(old, new))
 
 
 def _with_fields(name: str, change: Callable[[list[Schema]], list[Schema]]) -> Schema:
-    schema = json.loads(schema_text(name))
+    schema = json.loads(read_schema_text(name))
     return schema | {"fields": change(schema["fields"])}
 
 
@@ -43,8 +43,8 @@ def _reverse_symbols(fields: list[Schema]) -> list[Schema]:
 _TRACE_ID = {"name": "trace_id", "type": ["null", "string"], "default": None}
 
 COPIES: dict[str, Callable[[str], Schema]] = {
-    "same": lambda name: json.loads(schema_text(name)),
-    "older": lambda name: json.loads(schema_text(schema_in(1, name))),
+    "same": lambda name: json.loads(read_schema_text(name)),
+    "older": lambda name: json.loads(read_schema_text(versioned_schema_name(1, name))),
     "java": lambda name: _rewritten(name, '"string"', '{"type": "string", "avro.java.string": "String"}'),
     "own namespace": lambda name: _rewritten(name, '"namespace": "epochfence"', '"namespace": "com.example"'),
     "timestamps": lambda name: _rewritten(name, '"long"', '{"type": "long", "logicalType": "timestamp-millis"}'),
@@ -54,7 +54,7 @@ OTHERS: dict[str, Callable[[str], Schema]] = {
     "newer": lambda name: _with_fields(name, lambda fields: [*fields, _TRACE_ID]),
     "swapped fields": lambda name: _with_fields(name, _swap_event_id_and_source),
     "reversed symbols": lambda name: _with_fields(name, _reverse_symbols),
-    "foreign": lambda name: json.loads(schema_text(name)) | {"name": "Order"},
+    "foreign": lambda name: json.loads(read_schema_text(name)) | {"name": "Order"},
     "invalid": lambda name: _rewritten(name, '"default": "UNRECOGNIZED"', '"default": "MISSING"'),
 }
 _VARIANTS = COPIES | OTHERS
@@ -90,7 +90,7 @@ class RegisteredSchemas:
 
     def encode(self, event: Event, variant: str) -> bytes:
         """The event in Confluent's framing."""
-        name = EVENT_SCHEMAS[TOPIC_OF_EVENT[type(event)]]
+        name = EVENT_SCHEMAS[TOPIC_BY_EVENT_CLASS[type(event)]]
         value = io.BytesIO()
         value.write(b"\0" + _IDS[variant, name].to_bytes(4, "big"))
         fastavro.schemaless_writer(value, _writer(variant, name), asdict(event))

@@ -44,7 +44,7 @@ def decision_value(decision: Decision) -> bytes:
     encoder = DecisionEncoder()
     inputs = tuple(InputPosition(topic, "id", 1) for topic in INPUT_TOPICS)
     checkpoint = Checkpoint(decision.seq, inputs, "id", 1, 0, 0, 0, INITIAL_CHAIN)
-    return encoder.value(encoder.body(decision), encoder.tail(0, checkpoint))
+    return encoder.build_value(encoder.encode_for_chain(decision), encoder.encode_trailer(0, checkpoint))
 
 
 def opened(call_id: str, seq: int = 1) -> Decision:

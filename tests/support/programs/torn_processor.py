@@ -51,7 +51,7 @@ class _TornProducer(Producer):
 
 
 def _is_unsealed_decision(topic: str, value: bytes | None) -> bool:
-    return topic.endswith("decisions") and not OutputDecoder(NoLookup()).glance(value).checkpoint
+    return topic.endswith("decisions") and not OutputDecoder(NoLookup()).peek(value).checkpoint
 
 
 def main() -> None:

@@ -15,8 +15,8 @@ from epochfence.log.interface import PartitionHistory
 from epochfence.protocol.events import Event
 from epochfence.testing import MemoryCluster, MemoryConnection
 from epochfence.wire.codec import OutputDecoder, encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.independent.log import Log
 from tests.support.logs.memory_log import MemoryLog
 from tests.support.logs.memory_store import MemoryStore
@@ -180,9 +180,9 @@ class SeededCluster(MemoryCluster):
 
     def append(self, event: Event) -> Appended:
         """It is in the log from now on."""
-        topic = self.prefix + TOPIC_OF_EVENT[type(event)]
+        topic = self.prefix + TOPIC_BY_EVENT_CLASS[type(event)]
         key = event.call_id.encode()
-        log = self.logs[partition_of(key, self.facts.partition_count)]
+        log = self.logs[partition_for_key(key, self.facts.partition_count)]
         offset = log.append(topic, key, encode_event(event), self._stamp_ms(log, topic))
         self.chance.note(f"appended {topic}[{log.number}]@{offset} {event.call_id}")
         self._wake_owners(log)

@@ -28,7 +28,7 @@ from epochfence.log.interface import CommittedRecord, PartitionHistory
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.independent.log import Log, Record
 from tests.support.seeded.auditor import Auditor
 from tests.support.seeded.chance import Chance
@@ -136,7 +136,7 @@ class SeededFileCluster(SeededCluster):
         waiting, self._waiting = self._waiting, []
         said = [
             EventToAppend(
-                i, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+                i, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
             )
             for i, (event, _) in enumerate(waiting)
         ]
@@ -156,7 +156,7 @@ class SeededFileCluster(SeededCluster):
         if self.chance.strikes("killed before the answer", 0.02):
             self._end("is killed before it has answered")
         for (event, place), taken in zip(waiting, outcome.acks, strict=True):
-            topic = self.prefix + TOPIC_OF_EVENT[type(event)]
+            topic = self.prefix + TOPIC_BY_EVENT_CLASS[type(event)]
             if not place.done():
                 place.set_result(Appended(topic, taken.partition, taken.offset))
         self._deliver(outcome.decisions)

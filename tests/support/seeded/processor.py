@@ -20,7 +20,7 @@ from epochfence.errors import ClusterError, FencedError
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
-from epochfence.wire.codec import NoLookup, OutputDecoder, event_decoders
+from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders
 from tests.support.logs.memory_store import MemoryStore
 from tests.support.seeded.chance import Chance
 from tests.support.seeded.coordinators import AbortableError, Group, Member, Transaction, Transactions
@@ -34,7 +34,7 @@ _ASK_AGAIN_S = 0.05
 _MAX_TIMEOUT_WAIT_S = 960.0
 CHECK_AGAIN_S = 1.0
 """So long the offsets that were sent tell whose the partitions are."""
-_DECODERS = event_decoders(NoLookup())
+_DECODERS = build_event_decoders(NoLookup())
 _OUTPUTS = OutputDecoder(NoLookup())
 
 

@@ -21,8 +21,8 @@ from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.independent.checker import Report, check
 from tests.support.independent.codec import Codec
 from tests.support.independent.log import Record
@@ -187,10 +187,10 @@ class Sandbox:
         for event in events:
             # One topic's records that lie in one partition are acknowledged in their order.
             self._sender.produce(
-                self.prefix + TOPIC_OF_EVENT[type(event)],
+                self.prefix + TOPIC_BY_EVENT_CLASS[type(event)],
                 encode_event(event),
                 event.call_id.encode(),
-                partition_of(event.call_id.encode(), self.partitions) if self._has_grown else -1,
+                partition_for_key(event.call_id.encode(), self.partitions) if self._has_grown else -1,
                 on_delivery=lambda error, message: offsets.append(message.offset() or 0),
             )
         assert self._sender.flush(30) == 0
@@ -217,7 +217,7 @@ class Sandbox:
     def call_id_in(self, partition: int, name: str) -> str:
         """A call_id that lies in a partition."""
         call_ids = (f"{name}-{number}" for number in range(1_000))
-        return next(one for one in call_ids if partition_of(one.encode(), self.partitions) == partition)
+        return next(one for one in call_ids if partition_for_key(one.encode(), self.partitions) == partition)
 
     # ---- topics ---------------------------------------------------------------------------------------------------
 
@@ -313,7 +313,7 @@ class Sandbox:
 
     def sealed(self) -> int:
         """Decisions that count: the seq of the newest checkpoint, over all partitions."""
-        glances = [[_DECODER.glance(record.value) for record in part] for part in self.read("decisions")]
+        glances = [[_DECODER.peek(record.value) for record in part] for part in self.read("decisions")]
         return sum(max((seen.seq for seen in part if seen.checkpoint), default=0) for part in glances)
 
     def _decisions_in_table(self) -> int:

@@ -6,11 +6,11 @@ from epochfence.agents import Fence, fenced, this_call
 from epochfence.audit.search import find_calls
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway
 from epochfence.testing import MemoryCluster, run
-from epochfence.wire.call_uuid import uuid_of
+from epochfence.wire.call_uuid import derive_call_uuid
 
 
 def test_the_derivation_never_changes():
-    assert uuid_of("order/42@1042") == "42259544-bde5-5d86-b596-38faa7f17706"
+    assert derive_call_uuid("order/42@1042") == "42259544-bde5-5d86-b596-38faa7f17706"
 
 
 def test_each_try_and_the_undo_have_the_uuid_by_which_the_audit_finds_the_call():

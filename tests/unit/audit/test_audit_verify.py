@@ -24,7 +24,7 @@ from epochfence.wire.codec import (
     encode_event,
     encode_record,
 )
-from epochfence.wire.data_files import schema_text
+from epochfence.wire.data_files import read_schema_text
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, NAMES, TABLE, MemoryArchive
 from tests.support.processes.audit_verb import Said, run_audit
@@ -43,10 +43,10 @@ class Forgetful:
     knows = True
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        return schema_text("result") if self.knows else None
+        return read_schema_text("result") if self.knows else None
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        return schema_text("result") if self.knows else None
+        return read_schema_text("result") if self.knows else None
 
 
 @pytest.fixture
@@ -174,7 +174,7 @@ def _truncate_an_input(archive: MemoryArchive) -> None:
 def _edit_the_table(archive: MemoryArchive) -> None:
     rows = archive.topics[TABLE]
     index = max(n for n, row in enumerate(rows) if row.key == b"7")
-    record = OutputDecoder(archive.lookup).record(rows[index].value)
+    record = OutputDecoder(archive.lookup).decode_record(rows[index].value)
     rows[index] = rows[index]._replace(value=encode_record(replace(record, live_epoch=3)))
 
 
@@ -240,7 +240,7 @@ def _leave_the_table_behind(archive: MemoryArchive) -> None:
 def _stand_at(seq: int) -> Callable[[MemoryArchive], None]:
     def stand(archive: MemoryArchive) -> None:
         row = archive.topics[TABLE][-1]
-        point = replace(OutputDecoder(archive.lookup).checkpoint(row.value), seq=seq)
+        point = replace(OutputDecoder(archive.lookup).decode_checkpoint(row.value), seq=seq)
         archive.topics[TABLE][-1] = row._replace(value=encode_checkpoint(point))
 
     return stand

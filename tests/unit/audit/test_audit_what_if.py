@@ -18,7 +18,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy, Reason, Verdict
-from epochfence.wire.codec import encode_event, event_decoders
+from epochfence.wire.codec import build_event_decoders, encode_event
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.incident import acted_out, ghosts, rows
 from tests.support.logs.memory_archive import NAMES, MemoryArchive, asked_about
@@ -62,7 +62,7 @@ def act_out(
 ) -> MemoryArchive:
     """Let the task decide these inputs, in this order, each in a transaction, its calls changed."""
     again = MemoryArchive(Parameters(retention_ms=retention_ms))
-    decode = event_decoders(archive.lookup)[0]
+    decode = build_event_decoders(archive.lookup)[0]
     newest_ms = 0
     for topic, record in inputs:
         event = decode(record.key, record.value) if topic == CALLS else None

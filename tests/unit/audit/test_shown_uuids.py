@@ -21,7 +21,7 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Cause, Outcome
 from epochfence.testing import MemoryCluster, run
-from epochfence.wire.call_uuid import uuid_of
+from epochfence.wire.call_uuid import derive_call_uuid
 from tests.support.logs.builders import call, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive
 from tests.support.mcp_peers.in_virtual_time import Client, StoreServer, held
@@ -146,12 +146,12 @@ def test_it_is_made_from_nothing_that_tells_an_unlogged_value(staged):
     cluster, _ = staged
     enrolled, *charged = (story for story in all_stories(cluster) if story.tool in ("enrol", "charge"))
     for story in (enrolled, *charged):
-        assert story.uuid == uuid_of(story.idempotency_key)
+        assert story.uuid == derive_call_uuid(story.idempotency_key)
         assert CARD not in json.dumps(story.to_json(bodies=True)) + page(read_timeline(cluster, story.call_id))
     # A key with the value is in the id as a slow digest. So a guess costs as much with the UUID as with the id.
     assert enrolled.idempotency_key == enrolled.call_id
     assert enrolled.call_id.startswith("key/enrol/secret-")
-    assert not find_calls(cluster, uuid_of(f"key/enrol/{CARD}")).summaries
+    assert not find_calls(cluster, derive_call_uuid(f"key/enrol/{CARD}")).summaries
     assert len({story.uuid for story in charged}) == 2
 
 
@@ -198,7 +198,7 @@ def test_a_uuid_does_not_find_a_later_call_with_the_same_id():
     archive.now_ms += 3_600_000
     archive.say(call(call_id="other", occurred_at_ms=archive.now_ms))
     archive.say(call(occurred_at_ms=archive.now_ms))
-    found = find_calls(archive, uuid_of("7@0"))
+    found = find_calls(archive, derive_call_uuid("7@0"))
     assert ([story.incarnation for story in found.summaries], found.total) == ([0], 1)
 
 
@@ -209,4 +209,4 @@ def test_an_export_of_the_first_release_shows_the_uuid_of_each_calls_own_key():
     for story in [story for story in stories if story.given_up_by][:5]:
         moments = read_timeline(archive, story.call_id).moments
         opening = next(moment for moment in moments if moment.decision.incarnation == story.incarnation)
-        assert story.uuid == uuid_of(opening.decision.dispatch.idempotency_key)
+        assert story.uuid == derive_call_uuid(opening.decision.dispatch.idempotency_key)

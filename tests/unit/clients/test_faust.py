@@ -20,7 +20,7 @@ from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.settings import Settings
 from epochfence.testing import run
 from epochfence.wire.codec import encode_event
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 from tests.support.logs.builders import call, timeout
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
 
@@ -89,7 +89,7 @@ def test_the_partitioner_that_faust_has_by_default_is_ours() -> None:
     keys = [chance.randbytes(length % 60) for length in range(900)] + [f"call-{n}-é".encode() for n in range(100)]
     for count in (1, 2, 4, 7, 64):
         theirs = [DefaultPartitioner()(key, list(range(count)), []) for key in keys]
-        assert theirs == [partition_of(key, count) for key in keys]
+        assert theirs == [partition_for_key(key, count) for key in keys]
 
 
 def test_an_event_is_sent_under_its_own_key_in_our_framing(loop: None) -> None:

@@ -17,7 +17,7 @@ from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
 from epochfence.stories.causes import cause_key, has_cause
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.call_uuid import uuid_of
+from epochfence.wire.call_uuid import derive_call_uuid
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import NAMES, MemoryArchive
 from tests.support.processes.pages import Parsed
@@ -147,7 +147,7 @@ def test_a_search_reads_no_more_stories_than_its_limit(pages, archive, monkeypat
 
 
 def test_a_line_has_the_uuid_that_finds_its_call(pages, archive):
-    uuid = uuid_of("down-0@0")
+    uuid = derive_call_uuid("down-0@0")
     assert uuid in rows_of(pages.render_dashboard({}), "lines")[0]
     assert "down-0" in pages.render_search(archive, {"text": uuid.upper()})
 

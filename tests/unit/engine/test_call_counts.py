@@ -16,8 +16,8 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Orphans, Outcome, Reason, Status, Verdict
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_event
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 from tests.support.logs.memory_log import FACTS, MemoryLog
 
@@ -52,7 +52,7 @@ class Recount:
         self.log = MemoryLog()
         parameters = Parameters(retention_ms=200)
         state = TaskState(Partition(parameters), RunningChain(), [0] * len(INPUT_TOPICS))
-        self.task = PartitionTask(0, FACTS, parameters, event_decoders(NoLookup()), state)
+        self.task = PartitionTask(0, FACTS, parameters, build_event_decoders(NoLookup()), state)
         self.now_ms = 0
         self.table: dict[str, CallRecord] = {}
         self.decided: Counter[tuple[Verdict, Reason, bool]] = Counter()
@@ -62,7 +62,7 @@ class Recount:
         calls = dict(self.table)
         for _ in range(self.chance.randrange(1, 25)):
             event = some_event(self.chance, calls, self.now_ms)
-            number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
+            number = INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)])
             self.now_ms += self.chance.randrange(5)
             self.task.merge.offer(number, self.now_ms, offsets[number], event.call_id.encode(), encode_event(event))
             offsets[number] += 1
@@ -72,12 +72,12 @@ class Recount:
 
     def in_the_log(self) -> Counter[tuple[Verdict, Reason, bool]]:
         decoder = OutputDecoder(NoLookup())
-        decisions = (decoder.decision(record.value) for record in self.log.topics[FACTS.decisions_topic])
+        decisions = (decoder.decode_decision(record.value) for record in self.log.topics[FACTS.decisions_topic])
         return Counter((said.verdict, said.reason, said.orphaned_effect) for said in decisions)
 
     def escalated_in_the_audit(self) -> int:
         decoder = OutputDecoder(NoLookup())
-        decided = ((decoder.decision(record.value), None) for record in self.log.topics[FACTS.decisions_topic])
+        decided = ((decoder.decode_decision(record.value), None) for record in self.log.topics[FACTS.decisions_topic])
         newest = {story.call_id: story for story in build_summaries(decided)}
         return sum(newest[call_id].state == "needs a person" for call_id in self.table)
 

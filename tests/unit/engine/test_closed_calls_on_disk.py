@@ -8,7 +8,7 @@ from epochfence.errors import StoreError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.vocabulary import Cause
-from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, encode_record, event_decoders
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, build_event_decoders, encode_record
 from epochfence.wire.errors import DecodeError
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 from tests.support.logs.decided_log import decided_log
@@ -84,7 +84,7 @@ def test_inputs_that_are_gone_are_not_blamed_on_the_store() -> None:
     log.earliest = 2
     stored = StoredTable(0, store, DECODER)
     with pytest.raises(GapError):
-        Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored).run()
+        Recovery(0, log, FACTS, Parameters(), build_event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored).run()
     assert store.values == was
 
 
@@ -99,5 +99,7 @@ def test_a_start_reads_the_tables_end_only_though_a_long_transaction_was_aborted
     log.abort()
     monkeypatch.setattr("epochfence.engine.table_topic.TableTopic.load", None)
     stored = StoredTable(0, store, DECODER)
-    recovered = Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored).run()
+    recovered = Recovery(
+        0, log, FACTS, Parameters(), build_event_decoders(NoLookup()), DECODER, (0,) * 4, store=stored
+    ).run()
     assert recovered.state.partition.calls.keys() == {"7"}

@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.engine.mirrored_events import find_copy_evidence
 from epochfence.protocol.conventions.questions import build_state_query_event
-from epochfence.wire.codec import event_decoders
+from epochfence.wire.codec import build_event_decoders
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive
 
@@ -28,4 +28,4 @@ def test_the_sign_of_a_copy(events, sign):
     archive = MemoryArchive()
     for event in events:
         archive.say_undecided(event)
-    assert find_copy_evidence(archive, archive.facts, event_decoders(archive.lookup)) == sign
+    assert find_copy_evidence(archive, archive.facts, build_event_decoders(archive.lookup)) == sign

@@ -17,7 +17,7 @@ from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.settings import load_settings
-from epochfence.wire.codec import NoLookup, event_decoders
+from epochfence.wire.codec import NoLookup, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
 RESULTS, END = "results", KafkaError._PARTITION_EOF
@@ -58,7 +58,7 @@ def test_the_end_after_a_damaged_batch_is_no_place_to_read_on_from(monkeypatch: 
     inbox: Any = Inbox(Came(0, END), Came(0, KafkaError._BAD_MSG), Came(1), Came(2, END))
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
-    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     Fetcher(inbox, INPUT_TOPICS, {}).fetch({0: task}, 0.0, lambda: False)
     assert inbox.sought == [0]
     assert not task.merge.is_drained(INPUT_TOPICS.index(RESULTS))
@@ -79,7 +79,7 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     monkeypatch.setattr(fetching, "PROCESS_STALL_S", 1e9)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
-    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     task.merge.offer(INPUT_TOPICS.index("timeouts"), 2_000, 0, b"key", b"value")
     inbox: Any = Inbox(Came(0), Came(1, END))
     fetcher = Fetcher(inbox, INPUT_TOPICS, {})
@@ -97,7 +97,7 @@ def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> N
     """They are fetched again after the next assignment, and a kept task would decide them twice."""
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
-    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     worker: Any = Worker.__new__(Worker)
     worker._tasks, worker._suspended_tasks, worker._halted = {0: task}, {}, HaltedPartitions(None, None)
 
@@ -114,7 +114,7 @@ def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> N
 def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_yet() -> None:
     state = TaskState(Partition(Parameters()), RunningChain(), [0, 2, 0, 1])
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
-    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     fetcher = Fetcher(Inbox(Came(0)), INPUT_TOPICS, {})
     fetcher.fetch({0: task}, 0.0, lambda: False)
     assert fetcher.estimate_backlog(task) == 2 + 0 + 2 + 1  # each input ends at offset 2

@@ -22,11 +22,11 @@ from epochfence.wire.codec import (
     DecisionEncoder,
     NoLookup,
     OutputDecoder,
+    build_event_decoders,
     encode_event,
     encode_record,
-    event_decoders,
 )
-from epochfence.wire.routing import lies_in
+from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import Log as OneCall
 from tests.support.logs.builders import call, timeout
@@ -38,7 +38,7 @@ from tests.support.logs.memory_log import FACTS, MemoryLog
 def long_log() -> ShortenedLog:
     """The same, and 199 calls repeated after it: its end tells nothing of its beginning."""
     log = decided_log()
-    task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), start(log).state)
+    task = PartitionTask(0, FACTS, Parameters(), build_event_decoders(NoLookup()), start(log).state)
     for offset in range(1, 200):
         log.append(FACTS.input_topics[0], offset, offset, b"7", encode_event(call()))
         task.merge.offer(0, offset, offset, b"7", encode_event(call()))
@@ -94,7 +94,7 @@ def test_lost_decisions_are_seen_by_the_groups_offsets_alone() -> None:
 
 
 def test_offsets_that_name_a_later_checkpoint_tell_of_lost_decisions() -> None:
-    log, decoders, outputs = decided_log(), event_decoders(NoLookup()), OutputDecoder(NoLookup())
+    log, decoders, outputs = decided_log(), build_event_decoders(NoLookup()), OutputDecoder(NoLookup())
     Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, group_seq=3).run()
     with pytest.raises(LogError, match="has seq 3, and the group's offsets were committed after seq 4"):
         Recovery(0, log, FACTS, Parameters(), decoders, outputs, NO_GROUP, group_seq=4).run()
@@ -160,12 +160,12 @@ def _with_checkpoint(log: MemoryLog, **changes: Any) -> None:
     """Rewrite the checkpoint of the last decision: the chain is over decisions and inputs, not over checkpoints."""
     log.topics[FACTS.table_topic].clear()
     decisions = log.topics[FACTS.decisions_topic]
-    decision = OutputDecoder(NoLookup()).decision(decisions[-1].value)
+    decision = OutputDecoder(NoLookup()).decode_decision(decisions[-1].value)
     assert decision.checkpoint is not None
     encoder = DecisionEncoder()
-    tail = encoder.tail(decision.decided_at_ms, replace(decision.checkpoint, **changes))
+    tail = encoder.encode_trailer(decision.decided_at_ms, replace(decision.checkpoint, **changes))
     decisions[-1] = decisions[-1]._replace(
-        value=encoder.value(encoder.body(replace(decision, decided_at_ms=0, checkpoint=None)), tail)
+        value=encoder.build_value(encoder.encode_for_chain(replace(decision, decided_at_ms=0, checkpoint=None)), tail)
     )
 
 
@@ -206,10 +206,10 @@ def test_an_input_with_another_time_than_it_was_decided_at_is_refused() -> None:
 
 def test_a_record_in_the_wrong_partition_is_decided_misrouted() -> None:
     two = FACTS._replace(partition_count=2)
-    elsewhere = next(key for key in map(str, range(100)) if not lies_in(0, key.encode(), 2))
+    elsewhere = next(key for key in map(str, range(100)) if not is_in_partition(0, key.encode(), 2))
     log = MemoryLog()
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
-    task = PartitionTask(0, two, Parameters(), event_decoders(NoLookup()), state)
+    task = PartitionTask(0, two, Parameters(), build_event_decoders(NoLookup()), state)
     task.merge.offer(0, 0, 0, elsewhere.encode(), encode_event(call(call_id=elsewhere)))
     for number in range(len(INPUT_TOPICS)):
         task.merge.mark_end(number)
@@ -217,7 +217,7 @@ def test_a_record_in_the_wrong_partition_is_decided_misrouted() -> None:
     task.seal(0, log)
     log.commit()
     (record,) = log.topics[FACTS.decisions_topic]
-    assert OutputDecoder(NoLookup()).decision(record.value).reason is Reason.MISROUTED
+    assert OutputDecoder(NoLookup()).decode_decision(record.value).reason is Reason.MISROUTED
 
 
 @pytest.mark.parametrize("lost", [0, 1])

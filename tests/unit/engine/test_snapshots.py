@@ -20,8 +20,8 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.snapshot import MAX_CONSECUTIVE_RETRY_MARKS, SnapshotEntry
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.replay.sealed_runs import DecisionReader
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event, event_decoders
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_event
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from epochfence.wire.snapshots import encode_snapshot
 from tests.support.replicas.snapshots import faults_in
 
@@ -43,7 +43,7 @@ class RandomLog:
         state = TaskState(self._partition, RunningChain(), [0] * 4)
         writer = SnapshotWriter(self._begin_restore, interval=4)
         self._task = PartitionTask(
-            0, FACTS, parameters, event_decoders(NoLookup()), state, fused=fused, snapshots=writer
+            0, FACTS, parameters, build_event_decoders(NoLookup()), state, fused=fused, snapshots=writer
         )
         for now_ms in range(1, 100):
             self._transaction(now_ms, aborts=now_ms % 20 == 0)
@@ -52,7 +52,7 @@ class RandomLog:
             if now_ms % 3 == 0:
                 self._finish_restores(fails=now_ms < 26)
         self.decisions = [
-            CommittedDecision(DECODER.decision(r.value), 0, r.offset, r.timestamp_ms) for r in self.records
+            CommittedDecision(DECODER.decode_decision(r.value), 0, r.offset, r.timestamp_ms) for r in self.records
         ]
 
     def _begin_restore(self, lost, seq):
@@ -86,7 +86,7 @@ class RandomLog:
         task = self._task
         for _ in range(self._random.randint(1, 3)):
             event = self._event(now_ms)
-            number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
+            number = INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)])
             task.merge.offer(number, now_ms, task.next_offsets[number], event.call_id.encode(), encode_event(event))
             for number in range(4):
                 task.merge.mark_end(number)
@@ -199,7 +199,9 @@ def test_a_snapshot_that_names_other_decisions_means_a_full_read():
 def test_a_search_behind_a_long_last_transaction_reads_little_more_than_that(monkeypatch):
     log = MemoryLog(FACTS)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * 4)
-    task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), state, snapshots=SnapshotWriter(None))
+    task = PartitionTask(
+        0, FACTS, Parameters(), build_event_decoders(NoLookup()), state, snapshots=SnapshotWriter(None)
+    )
     for first in (0, 2_500):
         for offset in range(first, first + 2_500):
             task.merge.offer(0, 1, offset, b"key", b"undecodable")

@@ -13,7 +13,14 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.vocabulary import Reason, Verdict
-from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, NoLookup, OutputDecoder, encode_event, event_decoders
+from epochfence.wire.codec import (
+    CHECKPOINT_KEY,
+    EventDecoder,
+    NoLookup,
+    OutputDecoder,
+    build_event_decoders,
+    encode_event,
+)
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import call, timeout
 from tests.support.logs.memory_log import FACTS, MemoryLog
@@ -35,7 +42,7 @@ class Patient(EventDecoder):
 
 def task_of(log: MemoryLog, timeouts: EventDecoder | None = None) -> PartitionTask:
     """A task that has been offered a call, two timeouts and the same call again, in this order."""
-    decoders = list(event_decoders(NoLookup()))
+    decoders = list(build_event_decoders(NoLookup()))
     decoders[TIMEOUTS] = timeouts or decoders[TIMEOUTS]
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     task = PartitionTask(0, FACTS, Parameters(), tuple(decoders), state)
@@ -120,7 +127,7 @@ def test_a_table_is_behind_also_where_no_call_was_changed() -> None:
     assert task.seal(9, log) == 0
     log.commit()
     assert log.topics[FACTS.table_topic][-1].key == CHECKPOINT_KEY
-    assert OutputDecoder(NoLookup()).checkpoint(log.topics[FACTS.table_topic][-1].value).seq == task.seq
+    assert OutputDecoder(NoLookup()).decode_checkpoint(log.topics[FACTS.table_topic][-1].value).seq == task.seq
 
 
 def test_postponed_table_rows_come_with_a_later_transaction_or_alone() -> None:
@@ -146,6 +153,6 @@ def test_postponed_table_rows_come_with_a_later_transaction_or_alone() -> None:
     assert [record.key for record in table] == [CHECKPOINT_KEY, KEY, CHECKPOINT_KEY]
     assert table[0].value is None, "a part of the table has no checkpoint"
     decoder = OutputDecoder(NoLookup())
-    decided = decoder.decision(log.topics[FACTS.decisions_topic][-1].value)
-    assert decoder.checkpoint(table[-1].value) == decided.checkpoint
+    decided = decoder.decode_decision(log.topics[FACTS.decisions_topic][-1].value)
+    assert decoder.decode_checkpoint(table[-1].value) == decided.checkpoint
     assert task.seal(9, log) == 0

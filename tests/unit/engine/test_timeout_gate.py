@@ -7,8 +7,8 @@ from epochfence.engine.timeout_gate import InputEnd, TimeoutGate
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.questions import build_state_query_event
 from epochfence.protocol.vocabulary import Cause
-from epochfence.wire.codec import NoLookup, encode_event, event_decoders
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.codec import NoLookup, build_event_decoders, encode_event
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs import builders
 
 CALLS, TIMEOUTS, RESULTS, COMPENSATIONS = map(
@@ -20,11 +20,11 @@ MAX_WAIT_S = 100
 class Inputs:
     def __init__(self, decode=None):
         self.merge = Merge([0] * 4)
-        self.gate = TimeoutGate(self.merge, decode or event_decoders(NoLookup())[TIMEOUTS])
+        self.gate = TimeoutGate(self.merge, decode or build_event_decoders(NoLookup())[TIMEOUTS])
         self.expired = 0
 
     def fetch(self, event, at_ms):
-        number = INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)])
+        number = INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)])
         self.merge.offer(number, at_ms, self.merge.get_position(number), event.call_id.encode(), encode_event(event))
 
     def take(self, results=(0, 0), compensations=(0, 0), now_s=0):

@@ -68,7 +68,7 @@ def test_a_topic_says_which_schema_its_values_have() -> None:
 
 @pytest.mark.parametrize("change", [{"unknown": 1}, {"partitions": 0}, {"partitions": "4"}, {"writers": ["anyone"]}])
 def test_a_file_of_another_form_is_refused(change: dict[str, Any]) -> None:
-    good = yaml.safe_load(resources.topic_texts()["results"])
+    good = yaml.safe_load(resources.read_topic_definitions()["results"])
     TopicSpec.model_validate(good)
     with pytest.raises(ValidationError):
         TopicSpec.model_validate({**good, **change})
@@ -89,7 +89,7 @@ def test_an_empty_prefix_is_one() -> None:
 
 @pytest.mark.parametrize("name", resources.schema_names())
 def test_a_schemas_key_is_its_official_fingerprint_in_the_byte_order_of_the_header(name: str) -> None:
-    text = resources.schema_text(name)
+    text = resources.read_schema_text(name)
     assert schema_key(text) == avro.schema.parse(text).fingerprint("CRC-64-AVRO").hex()
 
 
@@ -99,14 +99,14 @@ def test_the_specifications_own_value() -> None:
 
 
 def test_docs_and_defaults_do_not_change_the_key_and_a_field_does() -> None:
-    schema = json.loads(resources.schema_text("timeout"))
+    schema = json.loads(resources.read_schema_text("timeout"))
     key = schema_key(json.dumps(schema))
     assert schema_key(json.dumps({**schema, "doc": "other"})) == key
     assert schema_key(json.dumps({**schema, "fields": schema["fields"][1:]})) != key
 
 
 def test_every_schema_has_a_key_of_its_own() -> None:
-    assert set(get_bundled_schemas().values()) == {*resources.schema_names(), *resources.earlier_schema_names()}
+    assert set(get_bundled_schemas().values()) == {*resources.schema_names(), *resources.legacy_schema_names()}
 
 
 @pytest.mark.parametrize("text", ["", "[", "5", "{}", '{"type": "record", "name": 5}', '"nothing"'])
@@ -117,4 +117,4 @@ def test_an_invalid_schema_has_no_key(text: str) -> None:
 
 def test_an_unknown_schema_is_named() -> None:
     with pytest.raises(KeyError, match="tool_call"):
-        resources.schema_text("../pyproject")
+        resources.read_schema_text("../pyproject")

@@ -8,7 +8,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import AccessError, ClusterError, StoreError
 from epochfence.log.topics import OUTCOMES
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.publisher_cluster import PublisherCluster
 
@@ -154,7 +154,7 @@ def test_a_key_keeps_its_partition_until_the_topic_is_replaced(kafka, is_same_to
     kafka.cancel(*"abcdefgh")
     kafka.publish(with_answers=True)  # this empties the store
     places = {record.key: number for number in range(5) for record in kafka.partition(OUTCOMES, number).records}
-    assert places == {key: partition_of(key, count) for key in map(str.encode, "abcdefgh")}
+    assert places == {key: partition_for_key(key, count) for key in map(str.encode, "abcdefgh")}
 
 
 def test_a_change_of_answers_publishes_each_call_again(kafka):

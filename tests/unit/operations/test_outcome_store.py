@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, Story
-from epochfence.wire.data_files import outcome_schema_text
+from epochfence.wire.data_files import read_outcome_schema
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 
@@ -215,7 +215,7 @@ def test_an_answer_is_left_out_if_the_record_is_one_byte_too_large(schema_id, fi
         record, answer = json.loads(value), {"seat": "ü"}
     else:
         assert value[:5] == schema_id.to_bytes(5, "big")
-        record = fastavro.schemaless_reader(io.BytesIO(value[5:]), json.loads(outcome_schema_text()))
+        record = fastavro.schemaless_reader(io.BytesIO(value[5:]), json.loads(read_outcome_schema()))
         answer = '{"seat":"ü"}'
     assert (record["answer"], record["answer_left_out"]) == (answer if fits else None, not fits)
 

@@ -22,10 +22,10 @@ from epochfence.wire.codec import (
     CHECKPOINT_KEY,
     DecisionEncoder,
     NoLookup,
+    build_event_decoders,
     encode_checkpoint,
     encode_event,
     encode_record,
-    event_decoders,
 )
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.independent.checker import check_log
@@ -40,13 +40,13 @@ NO_GROUP = (0, 0, 0, 0)
 
 
 def start(log: GappedLog) -> RecoveryResult:
-    return Recovery(0, log, FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS, NO_GROUP, group_seq=0).run()
+    return Recovery(0, log, FACTS, Parameters(), build_event_decoders(NoLookup()), OUTPUTS, NO_GROUP, group_seq=0).run()
 
 
 def decide(log: GappedLog) -> None:
     """What a processor does from here on: it decides all that it has not decided."""
     recovered = start(log)
-    task = PartitionTask(0, FACTS, Parameters(), event_decoders(NoLookup()), recovered.state)
+    task = PartitionTask(0, FACTS, Parameters(), build_event_decoders(NoLookup()), recovered.state)
     for number, topic in enumerate(FACTS.input_topics):
         for record in log.read(topic, task.next_offsets[number], log.end_offsets[topic]):
             task.merge.offer(number, record.timestamp_ms, record.offset, record.key, record.value)
@@ -73,11 +73,11 @@ def a_log() -> GappedLog:
 def plan_for(
     log: GappedLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP, named_seq: int | None = None
 ) -> RepairPlan:
-    return RepairPlanner(facts, Parameters(), event_decoders(NoLookup()), OUTPUTS).plan(0, log, group, named_seq)
+    return RepairPlanner(facts, Parameters(), build_event_decoders(NoLookup()), OUTPUTS).plan(0, log, group, named_seq)
 
 
 def do(log: GappedLog, plan: RepairPlan, crash_after: int | None = None) -> list[list[int]]:
-    planner = RepairPlanner(FACTS, Parameters(), event_decoders(NoLookup()), OUTPUTS)
+    planner = RepairPlanner(FACTS, Parameters(), build_event_decoders(NoLookup()), OUTPUTS)
     offsets = []
     for count, next_offsets in enumerate(planner.write_transactions(plan, log, NOW_MS, log), 1):
         log.commit()
@@ -201,9 +201,11 @@ def repaired_log() -> GappedLog:
 def edit_the_repair(log: GappedLog, change: Callable[[Decision], Decision]) -> None:
     index = next(n for n, said in enumerate(log.decisions()) if said.reason is Reason.REPAIRED)
     said, encoder = change(log.decisions()[index]), DecisionEncoder()
-    body = encoder.body(replace(said, decided_at_ms=0, checkpoint=None))
+    body = encoder.encode_for_chain(replace(said, decided_at_ms=0, checkpoint=None))
     records = log.topics[FACTS.decisions_topic]
-    records[index] = records[index]._replace(value=encoder.value(body, encoder.tail(NOW_MS, said.checkpoint)))
+    records[index] = records[index]._replace(
+        value=encoder.build_value(body, encoder.encode_trailer(NOW_MS, said.checkpoint))
+    )
 
 
 def test_an_audit_verifies_a_repaired_log_in_part_and_says_what_was_passed_over() -> None:
@@ -294,7 +296,7 @@ def test_a_start_makes_a_table_anew_whose_checkpoint_no_sealed_decision_carries(
     log = a_log()
     value = log.topics[FACTS.table_topic][-1].value
     log.write_table_row(0, b"stranger", encode_record(OneCall(call()).record))
-    log.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.checkpoint(value), **changes)))
+    log.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(replace(OUTPUTS.decode_checkpoint(value), **changes)))
     log.commit()
     plan = plan_for(log, named_seq=0)
     assert (plan.is_needed, plan.unrepairable_reason) == (False, None)

@@ -11,9 +11,9 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.partition import Partition
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.wire.codec import EventDecoder, NoLookup, undecodable_call_id
-from epochfence.wire.jsonl import to_json, write_decision
-from epochfence.wire.routing import lies_in
+from epochfence.wire.codec import EventDecoder, NoLookup, fallback_call_id
+from epochfence.wire.jsonl import encode_decision_line, to_json
+from epochfence.wire.routing import is_in_partition
 from tests.vectors import FOLDER
 
 STORIES = [json.loads(line) for line in (FOLDER / "fold.jsonl").read_text("utf-8").splitlines()]
@@ -23,7 +23,9 @@ LOGS = [json.loads(path.read_text("utf-8")) for path in sorted((FOLDER / "logs")
 @pytest.mark.parametrize("story", STORIES, ids=[f"{story['name']}-{story['rules_version']}" for story in STORIES])
 def test_a_story_is_decided_as_it_was(story: dict[str, Any]) -> None:
     fold = LineFold(Parameters(rules_version=story["rules_version"]))
-    decided = [json.loads(write_decision(fold.decide(line.encode()), decided=False)) for line in story["lines"]]
+    decided = [
+        json.loads(encode_decision_line(fold.decide(line.encode()), include_timestamp=False)) for line in story["lines"]
+    ]
     assert decided == story["decisions"]
 
 
@@ -55,7 +57,7 @@ def _decided(partition: Partition, log: dict[str, Any], record: dict[str, Any]) 
     key = None if came["key"] is None else bytes.fromhex(came["key"])
     value = None if came["value"] is None else bytes.fromhex(came["value"])
     event = EventDecoder(came["topic"].removeprefix("epochfence."), NoLookup())(key, value)
-    named = undecodable_call_id(key, value) if event is None else event.call_id
+    named = fallback_call_id(key, value) if event is None else event.call_id
     event_id = "" if event is None else event.event_id
     at = Input(came["topic"], log["partition"], came["offset"], came["timestamp_ms"], event_id)
-    return partition.decide(event, key, named, lies_in(log["partition"], key, log["partition_count"]), at)
+    return partition.decide(event, key, named, is_in_partition(log["partition"], key, log["partition_count"]), at)

@@ -112,15 +112,15 @@ def transactions(of: list[CommittedRecord]) -> Iterator[list[CommittedRecord]]:
     run: list[CommittedRecord] = []
     for record in of:
         run.append(record)
-        if DECODER.glance(record.value).checkpoint is not None:
+        if DECODER.peek(record.value).checkpoint is not None:
             yield run
             run = []
 
 
 def test_a_glance_says_of_each_decision_what_all_of_it_says() -> None:
     for record in records():
-        decision = DECODER.decision(record.value)
-        assert DECODER.glance(record.value) == (decision.seq, decision.checkpoint)
+        decision = DECODER.decode_decision(record.value)
+        assert DECODER.peek(record.value) == (decision.seq, decision.checkpoint)
 
 
 def test_a_reader_is_given_a_transaction_when_it_is_whole_and_may_keep_no_position_inside_it() -> None:

@@ -15,7 +15,7 @@ from epochfence.protocol.ledgers import LedgerVerdict
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.simulation.traces import ALL_TRACES
 from epochfence.wire import routing
-from epochfence.wire.jsonl import read_event
+from epochfence.wire.jsonl import parse_event_line
 from tests.support.independent.chain import ZERO, hash_of_decisions, hash_of_inputs
 from tests.support.independent.codec import Codec, UndecodableError
 from tests.support.independent.jsonform import jsonable
@@ -183,13 +183,13 @@ def test_an_event_is_told_in_the_json_form() -> None:
     told = [record["input"]["event"] for log in LOGS for record in records(log) if record["input"] is not None]
     for event in filter(None, told):
         if "UNRECOGNIZED" not in event.values():
-            read_event(json.dumps(event).encode(), 0)
+            parse_event_line(json.dumps(event).encode(), 0)
 
 
 # ---- keys -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("where", [partition_of, routing.partition_of, routing.murmur2_partition])
+@pytest.mark.parametrize("where", [partition_of, routing.partition_for_key, routing.murmur2_partition])
 def test_a_thousand_keys_lie_where_murmur2_puts_them(where: Callable[[bytes, int], int]) -> None:
     keys = lines("keys.jsonl")
     assert len({key["key"] for key in keys}) >= 990

@@ -30,8 +30,8 @@ from epochfence.protocol.events import Event, Input, ToolCall
 from epochfence.protocol.ledgers import LedgerVerdict, is_ledger_request, parse_ledger_response
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason, Verdict
-from epochfence.wire.codec import DecisionEncoder, NoLookup, event_decoders
-from epochfence.wire.routing import partition_of
+from epochfence.wire.codec import DecisionEncoder, NoLookup, build_event_decoders
+from epochfence.wire.routing import partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import call
 
@@ -41,7 +41,7 @@ LAG_CALLS = 200
 def decided(count: int, mix: Mix = SMALL) -> tuple[list[Decision], Expectations]:
     """The decision about each record of the data set, in the order of sending, and what the data set expects."""
     partitions = [Partition(PARAMETERS) for _ in range(PARTITIONS)]
-    decoders = event_decoders(NoLookup())
+    decoders = build_event_decoders(NoLookup())
     offsets: Counter[tuple[int, int]] = Counter()
     decisions, expected = [], {}
     for sent in noted(records(mix, count, lag_calls=LAG_CALLS), "", expected):
@@ -55,7 +55,10 @@ def decided(count: int, mix: Mix = SMALL) -> tuple[list[Decision], Expectations]
 
 def encoded(decisions: list[Decision]) -> list[bytes]:
     encoder = DecisionEncoder()
-    return [encoder.value(encoder.body(decision), encoder.tail(0, None)) for decision in decisions]
+    return [
+        encoder.build_value(encoder.encode_for_chain(decision), encoder.encode_trailer(0, None))
+        for decision in decisions
+    ]
 
 
 def test_the_data_set_is_decided_as_it_tells() -> None:
@@ -74,7 +77,7 @@ def test_the_data_set_is_decided_as_it_tells() -> None:
 
 def test_every_record_lies_in_its_partition_and_no_answer_comes_sooner_than_a_lag() -> None:
     sent = list(records(SMALL, 3_000, lag_calls=LAG_CALLS))
-    assert all(record.partition == partition_of(record.key, PARTITIONS) for record in sent)
+    assert all(record.partition == partition_for_key(record.key, PARTITIONS) for record in sent)
     moments: dict[bytes, list[int]] = {}
     for record in sent:
         moments.setdefault(record.key, []).append(record.when)
@@ -162,7 +165,7 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
     log = LogFile(tmp_path / "log")
     sent = [
         decode(key, value)
-        for topic, decode in zip(INPUT_TOPICS, event_decoders(NoLookup()), strict=True)
+        for topic, decode in zip(INPUT_TOPICS, build_event_decoders(NoLookup()), strict=True)
         for number in range(log.topic_metadata.partition_count)
         for _, _, key, value in log.read_rows(topic, number, 0, 9)
     ]

@@ -6,15 +6,15 @@ from typing import Any
 import avro.schema
 import pytest
 
-from epochfence.wire.data_files import schema_names, schema_text
+from epochfence.wire.data_files import read_schema_text, schema_names
 from epochfence.wire.fingerprint import fingerprint, fingerprint_key, schema_key
 
 
 @pytest.mark.parametrize("name", schema_names())
 def test_the_official_avro_gives_the_same_fingerprint(name: str) -> None:
-    judge = avro.schema.parse(schema_text(name)).fingerprint("CRC-64-AVRO")
-    assert fingerprint(json.loads(schema_text(name))) == judge
-    assert schema_key(schema_text(name)) == fingerprint_key(judge)
+    judge = avro.schema.parse(read_schema_text(name)).fingerprint("CRC-64-AVRO")
+    assert fingerprint(json.loads(read_schema_text(name))) == judge
+    assert schema_key(read_schema_text(name)) == fingerprint_key(judge)
 
 
 @pytest.mark.parametrize("name", schema_names())
@@ -39,4 +39,4 @@ def test_no_named_type_is_used_twice(name: str) -> None:
         else:
             assert node in ("null", "string", "bytes", "long", "int", "boolean"), f"a reference to {node}"
 
-    walk(json.loads(schema_text(name)))
+    walk(json.loads(read_schema_text(name)))

@@ -13,7 +13,7 @@ from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.wire.jsonl import LineError, read_event, to_json, write_decision
+from epochfence.wire.jsonl import LineError, encode_decision_line, parse_event_line, to_json
 from epochfence.wire.schemas import load_schema
 
 CALL = {"type": "tool_call", "call_id": "7", "tool": "reserve", "timeout_ms": 1000}
@@ -29,13 +29,13 @@ def line(base: dict[str, Any], *leave_out: str, **more: Any) -> bytes:
 
 
 def read(base: dict[str, Any], *leave_out: str, **more: Any) -> Any:
-    return read_event(line(base, *leave_out, **more), 4).event
+    return parse_event_line(line(base, *leave_out, **more), 4).event
 
 
 def decide(*lines: bytes) -> list[dict[str, Any]]:
     """What `fold` prints."""
     fold = LineFold(Parameters())
-    return [json.loads(write_decision(fold.decide(each), decided=False)) for each in lines]
+    return [json.loads(encode_decision_line(fold.decide(each), include_timestamp=False)) for each in lines]
 
 
 # ---- what may be left out ----------------------------------------------------------------------------------------
@@ -67,8 +67,8 @@ def test_execution_id_is_the_event_id_and_that_the_line_number_as_a_string() -> 
 def test_occurred_at_ms_is_the_timestamp_of_the_broker_where_it_is_left_out() -> None:
     assert read(CALL, timestamp_ms=5).occurred_at_ms == 5
     assert read(CALL, timestamp_ms=5, occurred_at_ms=-6).occurred_at_ms == -6
-    assert read_event(line(CALL, timestamp_ms=5), 0).timestamp_ms == 5
-    assert read_event(line(CALL), 0).timestamp_ms == 0
+    assert parse_event_line(line(CALL, timestamp_ms=5), 0).timestamp_ms == 5
+    assert parse_event_line(line(CALL), 0).timestamp_ms == 0
 
 
 def test_everything_can_be_said() -> None:
@@ -173,7 +173,7 @@ NO_EVENTS = {
 @pytest.mark.parametrize("text", NO_EVENTS.values(), ids=NO_EVENTS.keys())
 def test_a_line_that_is_no_event_is_decided_undecodable(text: bytes) -> None:
     with pytest.raises(LineError):
-        read_event(text, 0)
+        parse_event_line(text, 0)
     opened, poison, again = decide(line(CALL, timestamp_ms=3), text, line(CALL))
     assert (poison["verdict"], poison["reason"], poison["seq"]) == ("REJECT", "UNDECODABLE", 2)
     assert (poison["call_id"], poison["call_seq"], poison["event"], poison["epoch"]) == ("", 0, "NONE", None)
@@ -211,11 +211,11 @@ def test_symbols_of_the_other_answer_are_unknown() -> None:
 def test_integers_have_64_bits() -> None:
     for value in (2**63 - 1, -(2**63), 0):
         assert read(CALL, timeout_ms=value).timeout_ms == value
-    assert read_event(line(CALL, "timeout_ms")[:-1] + b', "timeout_ms": -0}', 0).event.timeout_ms == 0  # type: ignore[union-attr]
+    assert parse_event_line(line(CALL, "timeout_ms")[:-1] + b', "timeout_ms": -0}', 0).event.timeout_ms == 0  # type: ignore[union-attr]
 
 
 def test_white_space_is_free() -> None:
-    assert read_event(b" \t" + line(CALL) + b" \r", 4).event == read(CALL)
+    assert parse_event_line(b" \t" + line(CALL) + b" \r", 4).event == read(CALL)
 
 
 # ---- one value, however it is spelled -----------------------------------------------------------------------------
@@ -224,13 +224,13 @@ def test_white_space_is_free() -> None:
 @pytest.mark.parametrize("spelled", ["5000", "5000.0", "5e3", '"5000"', '" +5_000 "', "50000e-1"])
 def test_a_whole_number(spelled: str) -> None:
     text = line(CALL, "timeout_ms")[:-1] + f', "timeout_ms": {spelled}}}'.encode()
-    assert read_event(text, 4).event == read(CALL, timeout_ms=5000)
+    assert parse_event_line(text, 4).event == read(CALL, timeout_ms=5000)
 
 
 def test_a_whole_number_is_not_rounded_on_its_way() -> None:
     for spelled in (b"9007199254740993.0", b'"9007199254740993"', b"9007199254740993"):
         text = line(CALL, "timeout_ms")[:-1] + b', "timeout_ms": ' + spelled + b"}"
-        assert read_event(text, 0).event.timeout_ms == 2**53 + 1  # type: ignore[union-attr]
+        assert parse_event_line(text, 0).event.timeout_ms == 2**53 + 1  # type: ignore[union-attr]
 
 
 def test_symbols_in_any_case() -> None:
@@ -241,13 +241,13 @@ def test_symbols_in_any_case() -> None:
 
 
 def test_a_byte_order_mark() -> None:
-    assert read_event(b"\xef\xbb\xbf" + line(CALL), 4).event == read(CALL)
+    assert parse_event_line(b"\xef\xbb\xbf" + line(CALL), 4).event == read(CALL)
 
 
 def test_a_body_that_is_json_is_its_canonical_text() -> None:
     for spelled in (b'{"b": [1, 2.50], "a": "\\u00e9"}', b'{ "a":"\xc3\xa9","b":[1,2.5]}'):
         text = line(CALL)[:-1] + b', "arguments": ' + spelled + b"}"
-        assert read_event(text, 0).event.arguments == '{"a":"é","b":[1,2.5]}'.encode()  # type: ignore[union-attr]
+        assert parse_event_line(text, 0).event.arguments == '{"a":"é","b":[1,2.5]}'.encode()  # type: ignore[union-attr]
     assert read(RESULT, payload=[]).payload == b"[]"
     assert read(RESULT, payload={}).payload == b"{}"
     assert read(RESULT, payload={"base64": "eA==", "x": 1}).payload == b'{"base64":"eA==","x":1}'
@@ -277,7 +277,7 @@ def test_a_body_that_is_json_is_its_canonical_text() -> None:
 )
 def test_the_field_the_value_and_what_is_allowed_are_named(wrong: bytes, why: str) -> None:
     with pytest.raises(LineError) as raised:
-        read_event(wrong, 0)
+        parse_event_line(wrong, 0)
     assert why in str(raised.value)
     assert len(str(raised.value)) < 200
 
@@ -368,11 +368,11 @@ def test_each_event_is_a_transaction_with_no_other_clock() -> None:
 
 
 def test_a_sent_line_has_no_broker_timestamp_and_must_name_the_incarnation() -> None:
-    assert read_event(line(CALL), 0, now_ms=5).event.occurred_at_ms == 5
-    assert read_event(line(RESULT, incarnation=2), 0, now_ms=5).event.incarnation == 2  # type: ignore[union-attr]
+    assert parse_event_line(line(CALL), 0, now_ms=5).event.occurred_at_ms == 5
+    assert parse_event_line(line(RESULT, incarnation=2), 0, now_ms=5).event.incarnation == 2  # type: ignore[union-attr]
     for refused in (line(CALL, timestamp_ms=1), line(RESULT), line(COMPENSATION)):
         with pytest.raises(LineError):
-            read_event(refused, 0, now_ms=5)
+            parse_event_line(refused, 0, now_ms=5)
 
 
 def test_a_sent_line_needs_the_fields_without_which_its_event_is_rejected() -> None:
@@ -383,16 +383,16 @@ def test_a_sent_line_needs_the_fields_without_which_its_event_is_rejected() -> N
         (line(RESULT, "payload", **answer), "payload"),
     ):
         with pytest.raises(LineError, match=f"{name} is missing"):
-            read_event(refused, 0, now_ms=5)
-    assert read_event(line(TIMEOUT, epoch=None), 0, now_ms=5).event.epoch is None  # type: ignore[union-attr]
-    read_event(line(RESULT, "payload", outcome="FAILURE", **answer), 0, now_ms=5)
+            parse_event_line(refused, 0, now_ms=5)
+    assert parse_event_line(line(TIMEOUT, epoch=None), 0, now_ms=5).event.epoch is None  # type: ignore[union-attr]
+    parse_event_line(line(RESULT, "payload", outcome="FAILURE", **answer), 0, now_ms=5)
 
 
 def test_an_answer_for_an_incarnation_that_no_call_has_is_not_sent() -> None:
     for answer in (line(RESULT, incarnation="-1"), line(COMPENSATION, incarnation=-1)):
         with pytest.raises(LineError, match="incarnation is -1: it must be a whole number from 0"):
-            read_event(answer, 0, now_ms=5)
-    read_event(line(TIMEOUT, incarnation=-1), 0, now_ms=5)  # asks where the call stands
+            parse_event_line(answer, 0, now_ms=5)
+    parse_event_line(line(TIMEOUT, incarnation=-1), 0, now_ms=5)  # asks where the call stands
 
 
 # ---- writing -----------------------------------------------------------------------------------------------------
@@ -401,7 +401,7 @@ def test_an_answer_for_an_incarnation_that_no_call_has_is_not_sent() -> None:
 def test_a_decision_has_the_names_of_the_schema_in_its_order_and_one_line() -> None:
     fold = LineFold(Parameters())
     decision = fold.decide(line(CALL, arguments="a\nb"))
-    text = write_decision(decision, decided=False)
+    text = encode_decision_line(decision, include_timestamp=False)
     assert text.count(b"\n") == 1
     assert text.endswith(b"\n")
     written = json.loads(text)
@@ -411,7 +411,7 @@ def test_a_decision_has_the_names_of_the_schema_in_its_order_and_one_line() -> N
     fields = {field["name"]: field for field in load_schema("decision")["fields"]}
     assert list(written["dispatch"]) == [field["name"] for field in fields["dispatch"]["type"][1]["fields"]]
     decision.decided_at_ms = 77
-    assert json.loads(write_decision(decision))["decided_at_ms"] == 77
+    assert json.loads(encode_decision_line(decision))["decided_at_ms"] == 77
 
 
 def test_a_checkpoint_is_written_with_digests_in_hex() -> None:

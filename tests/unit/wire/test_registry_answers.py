@@ -54,7 +54,7 @@ def server() -> Iterator[Server]:
 
 
 def registry(url: str, lines: list[str], stop: Callable[[], bool] = lambda: False) -> Registry:
-    return Registry(url, stop, lines.append, first_wait_ms=1, longest_wait_ms=2)
+    return Registry(url, stop, lines.append, initial_backoff_ms=1, max_backoff_ms=2)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def registry(url: str, lines: list[str], stop: Callable[[], bool] = lambda: Fals
 def test_an_answer_that_says_nothing_about_the_schema_is_waited_out(server: Server, answer: Answer, why: str) -> None:
     server.answers = [answer, answer, FOUND]
     lines: list[str] = []
-    assert registry(server.url, lines, lambda: len(lines) > 9).schema_by_id(5) == SCHEMA
+    assert registry(server.url, lines, lambda: len(lines) > 9).fetch_schema(5) == SCHEMA
     assert len(lines) == 2
     assert all(why in line and "schema 5" in line for line in lines)
 
@@ -85,8 +85,8 @@ def test_only_the_registrys_own_word_makes_an_id_unknown_and_it_is_asked_again(s
     server.answers = [(404, b'{"error_code": 40403, "message": "Schema 5 not found"}'), FOUND]
     lines: list[str] = []
     asked = registry(server.url, lines)
-    assert asked.schema_by_id(5) is None
-    assert [asked.schema_by_id(5) for _ in range(3)] == [SCHEMA] * 3
+    assert asked.fetch_schema(5) is None
+    assert [asked.fetch_schema(5) for _ in range(3)] == [SCHEMA] * 3
     assert len(server.requests) == 2
     assert lines == []
 
@@ -96,7 +96,7 @@ def test_credentials_are_sent_and_never_shown(server: Server, caplog: pytest.Log
     lines: list[str] = []
     url = server.url.replace("http://", "http://reader:s3cret%21@") + "/base"
     with caplog.at_level(logging.DEBUG), pytest.raises(ClusterError) as raised:
-        registry(url, lines, lambda: len(lines) > 1).schema_by_id(5)
+        registry(url, lines, lambda: len(lines) > 1).fetch_schema(5)
     path, authorization = server.requests[0]
     assert path.startswith("/base/schemas/ids/5")
     assert authorization == "Basic cmVhZGVyOnMzY3JldCE="

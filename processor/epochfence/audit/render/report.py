@@ -20,7 +20,7 @@ from epochfence.audit.report import Report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.audit.timeline import read_timelines
 from epochfence.errors import UsageError
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 MAX_CALLS_PER_LIST = 50
 
@@ -88,7 +88,7 @@ def _group_listed_calls(report: Report, partition_count: int) -> Mapping[int, se
     for call in report.named(MAX_CALLS_PER_LIST):
         by_partition.setdefault(call.partition, set()).add(call.call_id)
     for group in report.groups[:MAX_CALLS_PER_LIST]:
-        partition = partition_of(group.example.encode(), partition_count)
+        partition = partition_for_key(group.example.encode(), partition_count)
         if partition in report.partitions:
             by_partition.setdefault(partition, set()).add(group.example)
     return by_partition

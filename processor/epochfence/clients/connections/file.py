@@ -39,8 +39,8 @@ from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_items
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
-from epochfence.wire.routing import key_of, partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import key_of, partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 Returned = TypeVar("Returned")
 
@@ -417,11 +417,11 @@ class FileConnection(LogConnection):
         """
         self._require_open()
         raise_if_abandoned()
-        base_topic = TOPIC_OF_EVENT[type(event)]
+        base_topic = TOPIC_BY_EVENT_CLASS[type(event)]
         topic = self.prefix + base_topic
         key, value = encode_record(event, self.prefix)
         self._last_request_id += 1
-        partition = partition_of(key, self._topic_metadata.partition_count)
+        partition = partition_for_key(key, self._topic_metadata.partition_count)
         message = EventToAppend(self._last_request_id, INPUT_TOPICS.index(base_topic), key, value)
         last_written = self._written.get((topic, partition))
         min_offset = self._input_ends[base_topic, partition] if last_written is None else last_written + 1
@@ -587,7 +587,7 @@ def encode_record(event: Event, prefix: str) -> tuple[bytes, bytes]:
     value = encode_event(event)
     size = len(key) + len(value)
     if size > INPUT_MESSAGE_MAX_BYTES:
-        topic = prefix + TOPIC_OF_EVENT[type(event)]
+        topic = prefix + TOPIC_BY_EVENT_CLASS[type(event)]
         raise TooLargeError(f"the event has {size:,} bytes, more than {topic} takes ({INPUT_MESSAGE_MAX_BYTES:,})")
     return key, value
 

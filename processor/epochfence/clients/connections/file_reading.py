@@ -181,7 +181,9 @@ def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint |
     """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
     for partition in range(log.topic_metadata.partition_count):
-        checkpoints += [decoder.checkpoint(row[1]) for row in log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)]
+        checkpoints += [
+            decoder.decode_checkpoint(row[1]) for row in log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
+        ]
     return max(checkpoints, key=lambda checkpoint: checkpoint.stream_time_ms, default=None)
 
 
@@ -190,4 +192,4 @@ def read_call_records(decoder: OutputDecoder, log: LogFile) -> Iterator[CallReco
     for partition in range(log.topic_metadata.partition_count):
         for _, _, key, value in log.read_table(partition):
             if key != CHECKPOINT_KEY and not is_ledger_row(key):
-                yield decoder.record(value)
+                yield decoder.decode_record(value)

@@ -59,7 +59,7 @@ from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_chunks, map_items
-from epochfence.wire.codec import OutputDecoder, frame
+from epochfence.wire.codec import OutputDecoder, get_frame
 
 log = Logger()
 
@@ -601,7 +601,7 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
     if not tool_prefix:
         return records
     encoded_prefix = tool_prefix.encode()
-    schema_header = frame("decision")
+    schema_header = get_frame("decision")
     last_by_partition = {record.partition: record for record in records}
     return [
         record

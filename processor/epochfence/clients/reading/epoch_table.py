@@ -20,7 +20,7 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
-from epochfence.wire.routing import key_of, partition_of
+from epochfence.wire.routing import key_of, partition_for_key
 
 Value = TypeVar("Value")
 
@@ -72,7 +72,7 @@ class TablePartition:
         key = record.key or b""
         value = record.value
         if key == CHECKPOINT_KEY:
-            self.checkpoint = None if value is None else self._decode(key, value, self.decoder.checkpoint)
+            self.checkpoint = None if value is None else self._decode(key, value, self.decoder.decode_checkpoint)
             return
         if is_ledger_row(key):
             return
@@ -93,7 +93,7 @@ class TablePartition:
         return to_status_key(record)
 
     def _decode_record(self, key: bytes, value: bytes) -> CallRecord:
-        return self._decode(key, value, self.decoder.record)
+        return self._decode(key, value, self.decoder.decode_record)
 
     def _decode(self, key: bytes, value: bytes, decode: Callable[[bytes | None], Value]) -> Value:
         try:
@@ -142,7 +142,7 @@ def read_call(
     """Find a call's record by reading only its partition. Raises the same errors as `read_table`."""
     key = key_of(call_id)
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
-        partition_id = partition_of(key, log.partition_count)
+        partition_id = partition_for_key(key, log.partition_count)
         partition = TablePartition(partition_id, log.topic, OutputDecoder(log.schema_lookup))
         for record in log.read(log.fetch_full_spans([partition_id])):
             if record.key == key and key != CHECKPOINT_KEY:

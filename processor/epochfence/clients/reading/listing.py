@@ -15,7 +15,7 @@ from epochfence.log.topics import DECISIONS
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
-from epochfence.wire.routing import key_of, partition_of
+from epochfence.wire.routing import key_of, partition_for_key
 
 
 class ReaderPosition:
@@ -107,7 +107,7 @@ def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | 
         if partition is None:
             return list(range(log.actual_partition_count))
         return [partition]
-    call_partition = partition_of(key, log.partition_count)
+    call_partition = partition_for_key(key, log.partition_count)
     if partition not in (None, call_partition):
         raise UsageError(f"the call is in partition {call_partition} of {log.topic}, not in {partition}")
     return [call_partition]

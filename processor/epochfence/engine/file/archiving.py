@@ -19,7 +19,7 @@ from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response, to_ledger_state, to_table_key
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, encode_checkpoint, is_ledger_row
-from epochfence.wire.routing import partition_of
+from epochfence.wire.routing import partition_for_key
 
 _EXPIRE_BATCH_SIZE = 5_000
 _SWEEP_BATCH_SIZE = 2_000
@@ -34,15 +34,15 @@ def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms:
     for partition in range(partition_count):
         for key, value, _ in log.query_table(partition, "closed_at_ms IS NULL"):
             if key == CHECKPOINT_KEY:
-                retention_ms = max(retention_ms, decoder.checkpoint(value).retention_ms)
+                retention_ms = max(retention_ms, decoder.decode_checkpoint(value).retention_ms)
             else:
-                open_calls.append(decoder.record(value))
+                open_calls.append(decoder.decode_record(value))
     table = {}
     for call in open_calls:
         for table_key in open_work.get_dependency_keys(call):
-            partition = partition_of(table_key.removeprefix(to_table_key("")).encode(), partition_count)
+            partition = partition_for_key(table_key.removeprefix(to_table_key("")).encode(), partition_count)
             for _, value, _ in log.query_table(partition, '"key" = ?', table_key.encode()):
-                table[table_key] = decoder.record(value)
+                table[table_key] = decoder.decode_record(value)
     return [
         dependency
         for dependency in open_work.find_retention_needs(open_calls, table, retention_ms)
@@ -63,7 +63,7 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
     for partition in range(log.topic_metadata.partition_count):
         for key, value, closed_at_ms in log.query_table(partition, condition, cutoff_ms):
             # A recent `time_ms` is not conclusive, because a state query also rewrites the call's row.
-            record = decoder.record(value)
+            record = decoder.decode_record(value)
             if has_lingering_effect(record) or is_ledger_row(key) or record.live_since_ms >= cutoff_ms:
                 limits_ms.append(closed_at_ms or 0)
     return min(limits_ms)
@@ -88,7 +88,7 @@ def truncate_partition(
     with log.transaction():
         if to > log.start_offset("decisions", number):
             last_row = next(log.read_rows("decisions", number, to - 1, to), None)
-            checkpoint = None if last_row is None else decoder.glance(last_row[3]).checkpoint
+            checkpoint = None if last_row is None else decoder.peek(last_row[3]).checkpoint
             if (
                 checkpoint is None
                 or checkpoint.chain.decisions.hex() != chain
@@ -128,10 +128,10 @@ def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int)
         if topic != "decisions" or not key.startswith(_LEDGER_KEY_PREFIX):
             return False
         ledger_rows = log.query_table(partition, '"key" = ?', to_table_key("").encode() + key)
-        response = parse_ledger_response(decoder.decision(row[3])) if ledger_rows else None
+        response = parse_ledger_response(decoder.decode_decision(row[3])) if ledger_rows else None
         if response is None or response.body is None:
             return False
-        ledger = to_ledger_state(decoder.record(ledger_rows[0][1]))
+        ledger = to_ledger_state(decoder.decode_record(ledger_rows[0][1]))
         if needs_only_newest_entry(LEDGER_PREFIX + response.name):
             return response.state.newest_seq == ledger.newest_seq
         return response.state.incarnation == ledger.incarnation

@@ -26,8 +26,8 @@ from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHI
 from epochfence.protocol.ledgers import MIN_LEDGER_RULES_VERSION
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, encode_event
-from epochfence.wire.routing import partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 log = Logger()
 
@@ -118,12 +118,12 @@ class Decider:
         partition_count = self.topic_metadata.partition_count
         touched = {
             item_id: self._partitions[item_id]
-            for item_id in {partition_of(event.key, partition_count) for event in events}
+            for item_id in {partition_for_key(event.key, partition_count) for event in events}
         }
 
         def append_events(now_ms: int) -> None:
             for item_id, input_index, key, value in events:
-                partition = partition_of(key, partition_count)
+                partition = partition_for_key(key, partition_count)
                 acks.append(
                     AppendAck(item_id, partition, touched[partition].append_event(input_index, key, value, now_ms))
                 )
@@ -231,7 +231,7 @@ class Decider:
         events = [event for partition in self._partitions for event in partition.poll_timeouts(now_ms, steady_ms)]
         return [
             EventToAppend(
-                0, INPUT_TOPICS.index(TOPIC_OF_EVENT[type(event)]), event.call_id.encode(), encode_event(event)
+                0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
             )
             for event in events
         ]

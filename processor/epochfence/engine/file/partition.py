@@ -20,7 +20,7 @@ from epochfence.log.file.messages import DecisionRecord
 from epochfence.log.file.records import PACK_BYTES
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Timeout
-from epochfence.wire.codec import OutputDecoder, SchemaLookup, event_decoders
+from epochfence.wire.codec import OutputDecoder, SchemaLookup, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _WATCHDOG_BATCH_SIZE = 100
@@ -42,7 +42,7 @@ class FilePartition:
         self._listener: Callable[[int, CommitResult], None] | None = None
         self._event_rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
-        decoders, output_decoder = event_decoders(schema_lookup), OutputDecoder(schema_lookup)
+        decoders, output_decoder = build_event_decoders(schema_lookup), OutputDecoder(schema_lookup)
         self._parse_input_ends = partial(parse_input_ends, output_decoder)
         self._bytes_since_pack = PACK_BYTES
         """Starts above the threshold, because the previous processor may have left enough rows to pack."""

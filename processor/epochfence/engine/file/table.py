@@ -34,18 +34,18 @@ class FileTable:
 
     def read_checkpoint(self) -> Checkpoint | None:
         rows = self._log.query_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
-        return self._decoder.checkpoint(rows[0][1]) if rows else None
+        return self._decoder.decode_checkpoint(rows[0][1]) if rows else None
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
         for _, value, _ in self._log.query_table(
             self._partition, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
         ):
-            yield self._decoder.record(value)
+            yield self._decoder.decode_record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist."""
         for _, value, _ in self._log.query_table(self._partition, "is_late"):
-            yield self._decoder.record(value)
+            yield self._decoder.decode_record(value)
 
     def clear(self) -> None:
         """Delete all rows of the partition, including its checkpoint."""
@@ -73,7 +73,7 @@ class FileTable:
             return None
         if not is_ledger_key(call_id):
             self._loaded_ids.add(call_id)
-        return self._decoder.record(rows[0][1])
+        return self._decoder.decode_record(rows[0][1])
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
@@ -114,7 +114,7 @@ class FileTable:
 def parse_table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
     """Build the row for an encoded record or checkpoint. An undecodable value is kept, and fails when it is read."""
     try:
-        return TableRow(key, value) if key == CHECKPOINT_KEY else _to_table_row(decoder.record(value), value)
+        return TableRow(key, value) if key == CHECKPOINT_KEY else _to_table_row(decoder.decode_record(value), value)
     except DecodeError:
         return TableRow(key, value)
 
@@ -122,7 +122,7 @@ def parse_table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRo
 def parse_input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
     """Return each input's next offset from an encoded decision's checkpoint, or None if it has no valid one."""
     try:
-        checkpoint = decoder.glance(value).checkpoint
+        checkpoint = decoder.peek(value).checkpoint
     except DecodeError:
         return None
     if checkpoint is None or len(checkpoint.inputs) != len(INPUT_TOPICS):

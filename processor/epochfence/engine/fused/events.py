@@ -11,8 +11,8 @@ from mypy_extensions import i64
 from epochfence.engine.fused.reading import AvroReader, UnusualError, starts_with
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABELS
 from epochfence.protocol.vocabulary import Cause, EventType, Orphans, Outcome, Policy
-from epochfence.wire.codec import CONFLUENT_FRAME_BYTES, FRAME_BYTES, EventDecoder, frame, registry_id
-from epochfence.wire.data_files import schema_in
+from epochfence.wire.codec import CONFLUENT_FRAME_BYTES, FRAME_BYTES, EventDecoder, get_frame, parse_registry_id
+from epochfence.wire.data_files import versioned_schema_name
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS
 
 ANY_INCARNATION: Final = -1
@@ -22,10 +22,10 @@ _TOOL_CALLS: Final = INPUT_TOPICS.index("tool-calls")
 _TIMEOUTS: Final = INPUT_TOPICS.index("timeouts")
 _RESULTS: Final = INPUT_TOPICS.index("results")
 
-_TOOL_CALL_V1: Final[str] = schema_in(1, "tool_call")
-_TOOL_CALL_V1_HEADER: Final[bytes] = frame(_TOOL_CALL_V1)
+_TOOL_CALL_V1: Final[str] = versioned_schema_name(1, "tool_call")
+_TOOL_CALL_V1_HEADER: Final[bytes] = get_frame(_TOOL_CALL_V1)
 _SCHEMA_NAMES: Final[list[str]] = [EVENT_SCHEMAS[topic] for topic in INPUT_TOPICS]
-_HEADERS: Final[list[bytes]] = [frame(schema_name) for schema_name in _SCHEMA_NAMES]
+_HEADERS: Final[list[bytes]] = [get_frame(schema_name) for schema_name in _SCHEMA_NAMES]
 
 # The enum symbols that the fast path handles. Each list must be a prefix of the schema's enum.
 _POLICIES: Final = [Policy.COMPENSATE, Policy.REPLAY]
@@ -42,7 +42,7 @@ class EventFields:
     """
 
     def __init__(self, decoders: tuple[EventDecoder, ...]) -> None:
-        self._schema_names_by_id = [decoder.registered_forms for decoder in decoders]
+        self._schema_names_by_id = [decoder.schema_names_by_id for decoder in decoders]
         self._reader = AvroReader()
         self.kind = EventType.NONE
         self.event_id = b""
@@ -93,7 +93,7 @@ class EventFields:
         # Confluent's magic byte.
         if value[0] == 0:
             self._reader.reset(value, CONFLUENT_FRAME_BYTES)
-            return self._schema_names_by_id[topic_index].get(registry_id(value), "")
+            return self._schema_names_by_id[topic_index].get(parse_registry_id(value), "")
         self._reader.reset(value, FRAME_BYTES)
         if starts_with(value, _HEADERS[topic_index]):
             return _SCHEMA_NAMES[topic_index]

@@ -11,9 +11,9 @@ from mypy_extensions import i64
 
 from epochfence.engine.fused.reading import AvroReader, UnusualError, starts_with
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
-from epochfence.wire.codec import FRAME_BYTES, frame
+from epochfence.wire.codec import FRAME_BYTES, get_frame
 
-_FRAME: Final = frame("call_record")
+_FRAME: Final = get_frame("call_record")
 _KIND_COUNT: Final = len(Kind)
 _STATUS_COUNT: Final = len(Status)
 _COMMITTED_BY_COUNT: Final = len(CommittedBy)

@@ -40,8 +40,8 @@ from epochfence.wire.codec import (
     CHECKPOINT_KEY,
     OutputDecoder,
     SchemaLookup,
+    build_event_decoders,
     encode_checkpoint,
-    event_decoders,
 )
 from epochfence.wire.errors import DecodeError
 
@@ -96,12 +96,12 @@ def ends_with_last_commit(
     if last_decision is None:
         return task.seq == table_seq == 0
     try:
-        checkpoint = output_decoder.glance(last_decision.value).checkpoint
+        checkpoint = output_decoder.peek(last_decision.value).checkpoint
         if checkpoint is None or SealHead(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
             return False
         if last_row is None or last_row.key != CHECKPOINT_KEY:
             return last_row is None and table_seq == 0
-        return last_row.value is not None and output_decoder.checkpoint(last_row.value).seq == table_seq
+        return last_row.value is not None and output_decoder.decode_checkpoint(last_row.value).seq == table_seq
     except DecodeError:
         # The full restore will report the error.
         return False
@@ -147,7 +147,7 @@ class Restorer:
         self._topic_metadata = topic_metadata
         self._output_topics = (topic_metadata.decisions_topic, topic_metadata.table_topic)
         self._parameters = parameters
-        self._decoders = event_decoders(schema_lookup)
+        self._decoders = build_event_decoders(schema_lookup)
         self._output_decoder = OutputDecoder(schema_lookup)
         self._consumer = consumer
         self._transactions = transactions

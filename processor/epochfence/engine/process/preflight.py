@@ -28,7 +28,7 @@ from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, fo
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
 from epochfence.logger import Logger
 from epochfence.settings import Settings
-from epochfence.wire.codec import event_decoders
+from epochfence.wire.codec import build_event_decoders
 
 log = Logger()
 
@@ -80,7 +80,7 @@ def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str,
     histories = [KafkaHistory(partition, admin, consumer_config) for partition in range(topic_metadata.partition_count)]
     if any(history.bounds(topic_metadata.decisions_topic).high_watermark for history in histories):
         return
-    decoders = event_decoders(TopicSchemaLookup(settings, bootstrap, admin))
+    decoders = build_event_decoders(TopicSchemaLookup(settings, bootstrap, admin))
     for partition, history in enumerate(histories):
         evidence = find_copy_evidence(history, topic_metadata, decoders)
         if evidence is not None:

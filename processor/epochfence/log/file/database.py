@@ -38,7 +38,7 @@ from epochfence.log.file.sqlite_side_files import SideFiles, is_deleted_wal_in_u
 from epochfence.log.interface import TopicFacts
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import sync_to_disk
-from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
+from epochfence.wire.data_files import legacy_schema_names, read_schema_text, schema_names
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -162,7 +162,7 @@ class LogFile:
 
     def _write_schemas(self) -> None:
         """Store this release's Avro schemas, so that older readers can decode its records."""
-        texts = [schema_text(name) for name in (*schema_names(), *earlier_schema_names())]
+        texts = [read_schema_text(name) for name in (*schema_names(), *legacy_schema_names())]
         digest = sha256("".join(texts).encode()).hexdigest()
         # Skip if unchanged, since each fingerprint takes a millisecond to compute.
         if self.set_metadata("schemas of", digest) == digest:

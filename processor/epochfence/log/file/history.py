@@ -5,7 +5,7 @@ from pathlib import Path
 
 from epochfence.log.file.database import SCHEMAS, LogFile
 from epochfence.log.interface import Bounds, LogRecord
-from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
+from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
 REGISTRY_KEY_PREFIX = b"registry id "
 """Schemas copied from a schema registry are stored in `schemas` under this prefix plus their id."""
@@ -71,7 +71,7 @@ class FileSchemaLookup:
             with LogFile(self._path) as log:
                 for _, _, _, value in log.read_newest_first(SCHEMAS, 0, key.encode()):
                     text = value.decode("utf-8", "replace")
-                    if is_under_its_key(key, text):
+                    if matches_schema_key(key, text):
                         self._schemas_by_fingerprint[key] = text
         return self._schemas_by_fingerprint.get(key)
 

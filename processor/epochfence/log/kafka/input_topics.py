@@ -33,8 +33,8 @@ from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
 from epochfence.wire.codec import encode_event
-from epochfence.wire.routing import key_of, partition_of
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
+from epochfence.wire.routing import key_of, partition_for_key
+from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 
 class OutgoingRecord(NamedTuple):
@@ -94,7 +94,7 @@ class InputTopics:
         return min(self._max_bytes.values())
 
     def get_topic(self, event_type: type[Event]) -> str:
-        return self._topics[TOPIC_OF_EVENT[event_type]]
+        return self._topics[TOPIC_BY_EVENT_CLASS[event_type]]
 
     def is_write_verified(self, event_type: type[Event], within_s: float = math.inf) -> bool:
         """Return whether `require_write_access` succeeded in the last `within_s` seconds."""
@@ -126,7 +126,7 @@ class InputTopics:
         if len(key) + len(value) > INPUT_MESSAGE_MAX_BYTES:
             raise self._too_large_error(topic, len(key) + len(value))
         actual_count = self._get_partition_count(topic)
-        return OutgoingRecord(topic, partition_of(key, self._pinned_count or actual_count), key, value)
+        return OutgoingRecord(topic, partition_for_key(key, self._pinned_count or actual_count), key, value)
 
     def _get_partition_count(self, topic: str) -> int:
         if topic not in self._partition_counts:

@@ -124,7 +124,7 @@ class PartitionCountResolver:
         for start in (max(earliest, end - _TAIL_OFFSETS), *iter_search_starts(Bounds(earliest, end))):
             for record in history.read(topic, start, end):
                 try:
-                    checkpoint = decoder.glance(record.value).checkpoint
+                    checkpoint = decoder.peek(record.value).checkpoint
                 except DecodeError:
                     # Corrupt, or from a newer release, which will also have written the pin record.
                     return None

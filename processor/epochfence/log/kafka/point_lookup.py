@@ -207,7 +207,7 @@ class PointLookup:
         """Return the sealed decision with this `seq` among `records`, or None."""
         for record in filter_sealed(records, self._decoder):
             try:
-                current_seq = self._decoder.glance(record.value).seq
+                current_seq = self._decoder.peek(record.value).seq
             except DecodeError:
                 continue
             if current_seq == seq:

@@ -18,13 +18,13 @@ from epochfence.log.kafka.partition_count import PartitionCountResolver, build_p
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.kafka.topic_facts import fetch_topic_descriptions, require_topic_id
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name
-from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
-from epochfence.wire.fingerprint import is_under_its_key, schema_key
+from epochfence.wire.data_files import legacy_schema_names, read_schema_text, schema_names
+from epochfence.wire.fingerprint import matches_schema_key, schema_key
 
 
 def get_bundled_schemas() -> dict[str, str]:
     """Return key -> name for this release's schemas, including the legacy ones that it may still write."""
-    return {schema_key(schema_text(name)): name for name in (*schema_names(), *earlier_schema_names())}
+    return {schema_key(read_schema_text(name)): name for name in (*schema_names(), *legacy_schema_names())}
 
 
 def find_missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
@@ -33,12 +33,12 @@ def find_missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], t
     Raises ClusterError if the topic cannot be read within RESPONSE_TIMEOUT_S.
     """
     stored = read_schemas(admin, reader_config, topic)
-    return {key: name for key, name in get_bundled_schemas().items() if not is_under_its_key(key, stored.get(key))}
+    return {key: name for key, name in get_bundled_schemas().items() if not matches_schema_key(key, stored.get(key))}
 
 
 def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
     """Write these schemas (key -> name) and wait for acknowledgement. Raises ClusterError on timeout."""
-    _produce_records(producer_config, topic, {key: schema_text(name) for key, name in schemas.items()})
+    _produce_records(producer_config, topic, {key: read_schema_text(name) for key, name in schemas.items()})
 
 
 def pin_partition_count(

@@ -22,7 +22,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.topics import SCHEMAS, topic_name
 from epochfence.logger import Logger
 from epochfence.settings import Settings
-from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
+from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 from epochfence.wire.registry import Registry
 
 log = Logger()
@@ -91,7 +91,7 @@ class TopicSchemaLookup:
             if record.value is not None:
                 key = (record.key or b"").decode("utf-8", "replace")
                 text = record.value.decode("utf-8", "replace")
-                if is_under_its_key(key, text):  # a wrong schema would decode the values to wrong data
+                if matches_schema_key(key, text):  # a wrong schema would decode the values to wrong data
                     self._schemas_by_key[key] = text
         self._next_offset = end
 
@@ -108,7 +108,7 @@ class TopicSchemaLookup:
         registry = self._registry
         if registry is None or schema_id in self._unknown_ids:
             return None
-        schema = self._call_with_deadline(lambda: registry.schema_by_id(schema_id))
+        schema = self._call_with_deadline(lambda: registry.fetch_schema(schema_id))
         if schema is None:
             self._unknown_ids.add(schema_id)
         return schema

@@ -42,7 +42,7 @@ from epochfence.operations.publishing.target import register_schema, require_pub
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
-from epochfence.wire.data_files import published_decision_schema_text
+from epochfence.wire.data_files import read_published_decision_schema
 
 log = Logger()
 
@@ -80,7 +80,7 @@ class DecisionPublisher:
         self._schema_id = None
         if options.is_avro:
             self._schema_id = register_schema(
-                settings, self._topics.target, published_decision_schema_text(), should_stop
+                settings, self._topics.target, read_published_decision_schema(), should_stop
             )
         self.state_path = path
 

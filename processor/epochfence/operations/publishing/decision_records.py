@@ -15,7 +15,7 @@ from epochfence.protocol.conventions.remarks import strip_detail
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder
-from epochfence.wire.data_files import published_decision_schema_text
+from epochfence.wire.data_files import read_published_decision_schema
 from epochfence.wire.schemas import ENUMS
 
 _TRUNCATED_LENGTH = 1_000
@@ -34,7 +34,7 @@ class DecisionRecordEncoder:
         self._max_bytes = max_bytes
         self._with_bodies = with_bodies
         self._avro_header = None if schema_id is None else CONFLUENT_MAGIC + schema_id.to_bytes(4, "big")
-        self._encode_avro = compile_encoder(json.loads(published_decision_schema_text()))
+        self._encode_avro = compile_encoder(json.loads(read_published_decision_schema()))
 
     def encode(self, decision: Decision, partition: int, offset: int) -> tuple[bytes, bytes]:
         """Return (key, value). `partition` and `offset` locate the decision in the source topic."""

@@ -61,8 +61,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
-from epochfence.wire.data_files import outcome_schema_text
-from epochfence.wire.routing import partition_of
+from epochfence.wire.data_files import read_outcome_schema
+from epochfence.wire.routing import partition_for_key
 
 __all__ = ["PublisherOptions", "publish"]
 
@@ -221,7 +221,7 @@ class _OutcomePublisher:
         future = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
         description = wait_for_response(f"describe {self._topic}", future, format_describe_acl(self._topic))
         schema_id = (
-            register_schema(settings, self._topic, outcome_schema_text(), should_stop) if options.is_avro else None
+            register_schema(settings, self._topic, read_outcome_schema(), should_stop) if options.is_avro else None
         )
         self._encoder = OutcomeRecordEncoder(
             get_max_record_bytes(fetch_min_message_limit(admin, [self._topic])), schema_id
@@ -321,7 +321,9 @@ class _OutcomePublisher:
     def _produce(self, producer: EventProducer, key: bytes, value: bytes, on_delivery: DeliveryCallback) -> None:
         while True:
             try:
-                return producer.produce(self._topic, value, key, partition_of(key, self._partition_count), on_delivery)
+                return producer.produce(
+                    self._topic, value, key, partition_for_key(key, self._partition_count), on_delivery
+                )
             except BufferError:
                 self._poll(producer)
             except KafkaException as error:

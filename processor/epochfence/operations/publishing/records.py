@@ -11,7 +11,7 @@ from typing import Any
 import fastavro
 
 from epochfence.stories import Story
-from epochfence.wire.data_files import outcome_schema_text
+from epochfence.wire.data_files import read_outcome_schema
 
 _MAX_TEXT_LENGTH = 4_000
 """Strings such as the tool name come from senders, and could otherwise fill an entire record."""
@@ -26,7 +26,7 @@ class OutcomeRecordEncoder:
     def __init__(self, max_bytes: int, schema_id: int | None = None) -> None:
         self._max_bytes = max_bytes
         self._schema_id = schema_id
-        schema = json.loads(outcome_schema_text())
+        schema = json.loads(read_outcome_schema())
         self._field_names = [field["name"] for field in schema["fields"]]
         self._schema = fastavro.parse_schema(schema)
 
