@@ -155,14 +155,14 @@ def _run(directory: Path, *arguments: str) -> None:
 def write_codecs(scratch: Path) -> None:
     """Write the text of each codec as a module of the copy in `scratch`."""
     sys.path.insert(0, str(ROOT / "processor"))
-    from epochfence.wire.data_files import earlier_schema_names, schema_names
-    from epochfence.wire.own_codecs import WRITTEN, appending_source, decoder_source
+    from epochfence.wire.data_files import legacy_schema_names, schema_names
+    from epochfence.wire.own_codecs import PRECOMPILED_PACKAGE, generate_appending_source, generate_decoder_source
 
-    folder = scratch.joinpath(*WRITTEN.split("."))
+    folder = scratch.joinpath(*PRECOMPILED_PACKAGE.split("."))
     folder.mkdir()
     (folder / "__init__.py").write_text('"""The codecs of our schemas, as wire/own_codecs.py writes them."""\n')
-    for schema in (*schema_names(), *earlier_schema_names()):
-        for maker in (decoder_source, appending_source):
+    for schema in (*schema_names(), *legacy_schema_names()):
+        for maker in (generate_decoder_source, generate_appending_source):
             source = maker(schema)
             text = f"{_header(schema, maker.__name__, source.globals)}\n{source.text()}"
             (folder / f"{source.name}.py").write_text(text, "utf-8")

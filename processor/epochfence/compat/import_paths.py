@@ -15,6 +15,8 @@ from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, cast
 
+from epochfence.compat.former_names import get_former_names
+
 MOVED = {
     # Names of release 0.1.0.
     "audit.answers": "audit.verify",
@@ -275,26 +277,26 @@ ELSEWHERE = {
 RENAMED = {
     "agents.mcp_proxy.config.FencedTool": "ToolConfig",
     "agents.mcp_proxy.fence.Fence": "ProxyFence",
-    "agents.mcp_proxy.session.Answer": "ServerAnswer",
+    "agents.mcp_proxy.session.Answer": "ServerResponse",
     "clients.reading.decisions.read_decisions": "list_decisions",
     "stories.facts.Facts": "CallView",
-    "stories.remarks.BY_HAND": "Why.BY_HAND",
-    "stories.remarks.KEEPING": "Why.KEEPING",
-    "stories.remarks.KEPT": "Why.KEPT",
-    "stories.remarks.NOT_UNDONE": "Why.NOT_UNDONE",
-    "stories.remarks.NO_UNDO": "Why.NO_UNDO",
-    "stories.remarks.REFUSED": "Why.REFUSED",
+    "stories.remarks.BY_HAND": "ReasonCode.UNDONE_BY_HAND",
+    "stories.remarks.KEEPING": "ReasonCode.OPERATOR_EPOCH",
+    "stories.remarks.KEPT": "ReasonCode.KEPT",
+    "stories.remarks.NOT_UNDONE": "ReasonCode.NOT_UNDONE",
+    "stories.remarks.NO_UNDO": "ReasonCode.NO_UNDO",
+    "stories.remarks.REFUSED": "ReasonCode.REFUSED",
     "agents.mcp_proxy.undo_guessing.Tool": "ListedTool",
     "agents.mcp_proxy.undo_guessing.Undo": "UndoGuess",
-    "agents.mcp_proxy.undo_guessing.Place": "AnswerField",
+    "agents.mcp_proxy.undo_guessing.Place": "ResultField",
     "agents.mcp_proxy.probe.Step": "ProbeStep",
     "agents.mcp_proxy.check.Finding": "ToolAssessment",
     "mcp_proxy.undo_guessing.Tool": "ListedTool",
     "mcp_proxy.undo_guessing.Undo": "UndoGuess",
-    "mcp_proxy.undo_guessing.Place": "AnswerField",
+    "mcp_proxy.undo_guessing.Place": "ResultField",
     "mcp_proxy.probe.Step": "ProbeStep",
     "mcp_proxy.check.Finding": "ToolAssessment",
-    "mcp_proxy.caretakers.Caretakers": "UndoSessions",
+    "mcp_proxy.caretakers.Caretakers": "UndoSessionPool",
     "mcp_proxy.keeper.Keeper": "Daemon",
     "agents.mcp_proxy.keeper.Keeper": "Daemon",
     "mcp_proxy.tasks.Task": "ServerTask",
@@ -308,12 +310,12 @@ RENAMED_IN_PLACE = {
     "audit.export_manifest": {"Asked": "RequestedRange", "Head": "ManifestHead", "Standing": "StatedCheckpoint"},
     "audit.report": {"Standing": "WaitingCall"},
     "audit.verify_findings": {"Claim": "ProofClaim", "Difference": "FieldDifference"},
-    "audit.verify_table": {"Table": "TableCheck"},
-    "audit.escalated_calls": {"Waiting": "CallsNeedingAPerson"},
+    "audit.verify_table": {"Table": "TableChecker"},
+    "audit.escalated_calls": {"Waiting": "EscalatedCalls"},
     "audit.what_if": {"End": "LoggedEnd"},
     "calls.call_log": {"Said": "JsonEntry"},
     "calls.earlier_call_wait": {"Waiting": "EarlierCallWait"},
-    "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateCalls"},
+    "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateDetector"},
     "calls.open_calls": {"Unfinished": "OpenCalls"},
     "calls.resources": {"Turn": "ResourceWait"},
     "calls.rollback.by_an_operator": {"PersonsUndo": "OperatorRollback"},
@@ -323,17 +325,17 @@ RENAMED_IN_PLACE = {
     "clients.journal.interfaces": {"Answer": "RecordedAnswer"},
     "clients.journal.statements": {"Rows": "StatementResult"},
     "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
-    "clients.planner_call": {"Course": "CallRun"},
+    "clients.planner_call": {"Course": "CallDriver"},
     "clients.reading.listing": {"Position": "ReaderPosition"},
-    "clients.reading.sql_view": {"View": "ViewPositions"},
+    "clients.reading.sql_view": {"View": "SqlView"},
     "clients.sql_transaction": {"Transactions": "SqlTransactions"},
     "console.access": {"Access": "AccessRules"},
-    "console.first_page": {"Live": "LogFollower", "View": "FirstPage"},
+    "console.first_page": {"Live": "LogFollower", "View": "DashboardSnapshot"},
     "demo.naive": {"LastWriter": "NaiveApplication"},
     "demo.story": {"Call": "DemoCall"},
     "demo.world": {"Record": "ReservationState"},
     "engine.file.decider": {"Outcome": "BatchResult"},
-    "log.file.archived": {"Step": "OrderResult"},
+    "log.file.archived": {"Step": "ArchiveCommandResult"},
     "log.file.messages": {"Decided": "DecisionRecord", "Said": "EventToAppend"},
     "log.interface": {"History": "PartitionHistory"},
     "log.kafka.topic_setup": {"Comparison": "TopicComparison", "Difference": "TopicDifference"},
@@ -344,17 +346,17 @@ RENAMED_IN_PLACE = {
     "mcp_proxy.state_directory": {
         "Place": "DaemonFiles",
         "KeeperFiles": "DaemonFiles",
-        "Running": "RunningDaemon",
-        "RunningKeeper": "RunningDaemon",
+        "Running": "DaemonInfo",
+        "RunningKeeper": "DaemonInfo",
     },
-    "mcp_proxy.pipe": {"link_to_keeper": "link_to_daemon"},
-    "mcp_proxy.transport.listen_requests": {"Requests": "SessionlessRequests"},
-    "mcp_proxy.transport.listen_sessions": {"Events": "RecentEvents"},
+    "mcp_proxy.pipe": {"link_to_keeper": "connect_to_daemon"},
+    "mcp_proxy.transport.listen_requests": {"Requests": "SessionlessHandler"},
+    "mcp_proxy.transport.listen_sessions": {"Events": "BoundedEventStore"},
     "mcp_proxy.transport.messages": {"Fault": "TransportFault"},
     "mcp_proxy.transport.session": {"FencedCalls": "SessionFence", "NoFence": "PassThrough"},
-    "mcp_proxy.transport.url_exchange": {"Access": "HttpAccess"},
+    "mcp_proxy.transport.url_exchange": {"Access": "HttpCredentials"},
     "operations.doctor_findings": {"Finding": "Diagnosis", "FindingKind": "DiagnosisKind"},
-    "operations.consumer_group_lag": {"Place": "InputPlace"},
+    "operations.consumer_group_lag": {"Place": "InputPartition"},
     "operations.publishing.publisher": {"Options": "PublisherOptions"},
     "operations.repair": {"Gap": "DeletedInputs"},
     "protocol.conventions.ledgers": {"UndoTurn": "UndoLeaseEntry"},
@@ -367,7 +369,7 @@ RENAMED_IN_PLACE = {
         "FencedError": "ProducerFencedError",
         "State": "CommittedState",
     },
-    "simulation.seal_orders": {"Order": "ArrivalOrder", "Story": "SlotHistory"},
+    "simulation.seal_orders": {"Order": "FaultSchedule", "Story": "LateEndTxnScenario"},
     "simulation.traces": {"Trace": "NamedTrace"},
     "simulation.world": {"Asked": "PendingCompensation", "Move": "ParticipantStep", "Settings": "ExplorationSettings"},
 }
@@ -387,42 +389,39 @@ class _MovedModule(ModuleType):
         self.__unpatched__: dict[str, object] = {}
 
     def __getattr__(self, name: str) -> object:
-        target_module = self._import_target(name)
-        if target_module is None:
+        module = self._import_target(name)
+        if module is None:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        if name == "__all__" and not hasattr(target_module, name):
+        if name == "__all__":
             return [attribute for attribute in dir(self) if not attribute.startswith("_")]
-        return attrgetter(self._get_current_name(name))(target_module)
+        return attrgetter(self._get_current_name(module, name))(module)
 
     def __setattr__(self, name: str, value: object) -> None:
-        if (
-            name.startswith("__")
-            or isinstance(value, _MovedModule)
-            or (target_module := self._import_target(name)) is None
-        ):
+        if name.startswith("__") or isinstance(value, _MovedModule) or (module := self._import_target(name)) is None:
             super().__setattr__(name, value)  # the import system sets these
         else:
             if hasattr(self, name):
                 self.__unpatched__.setdefault(name, getattr(self, name))
-            setattr(target_module, self._get_current_name(name), value)
+            setattr(module, self._get_current_name(module, name), value)
 
     def __delattr__(self, name: str) -> None:
-        if name in vars(self) or (target_module := self._import_target(name)) is None:
+        if name in vars(self) or (module := self._import_target(name)) is None:
             super().__delattr__(name)
         # mock and pytest undo a patch with `del` if the attribute was not in the module's `__dict__`.
         elif name in self.__unpatched__:
-            setattr(target_module, self._get_current_name(name), self.__unpatched__.pop(name))
+            setattr(module, self._get_current_name(module, name), self.__unpatched__.pop(name))
         else:
-            delattr(target_module, name)
+            delattr(module, name)
 
     def __dir__(self) -> list[str]:
         prefix = f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}."
         relocated = [name.removeprefix(prefix) for name in (*ELSEWHERE, *RENAMED) if name.startswith(prefix)]
-        target_module = self._import_target("")
-        return sorted({*(dir(target_module) if target_module else ()), *relocated})
+        module = self._import_target("")
+        return sorted({*relocated, *dir(module), *get_former_names(module)} if module else relocated)
 
-    def _get_current_name(self, name: str) -> str:
-        return RENAMED.get(f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}.{name}", name)
+    def _get_current_name(self, module: ModuleType, name: str) -> str:
+        old_name = f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}.{name}"
+        return RENAMED.get(old_name) or get_former_names(module).get(name, name)
 
     def _import_target(self, name: str) -> ModuleType | None:
         """Import the module that now defines `name`. Return None for an old package that held only submodules."""

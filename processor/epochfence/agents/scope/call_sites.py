@@ -384,7 +384,7 @@ def _derive_site(
 ) -> CallSite:
     if parent_site is None:
         return CallSite(fence, step, conversation, **overrides)
-    overrides.setdefault("is_asked", False)
+    overrides.setdefault("is_model_call", False)
     return parent_site._replace(fence=fence, step=step, conversation=conversation, **overrides)
 
 
