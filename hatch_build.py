@@ -3,7 +3,7 @@
 mypyc compiles typed Python. HOT names the files: they handle each record between its fetch and its decision. The wheel
 has the Python files too, and Python prefers the machine code.
 
-The files are compiled as they are. The build only adds the codecs: wire/own_codecs.py makes each of them as text from a
+The files are compiled as they are. The build only adds the codecs: wire/bundled_codecs.py makes each of them as text from a
 schema and runs it, and here the same text becomes a module.
 
 Two things keep a compiled file fast. Its constants are `Final`, so they need no lookup. A value that is made for each
@@ -50,11 +50,11 @@ HOT = (
     # What an audit does to each of millions of decisions.
     "log/kafka/reader.py",
     "log/sealed_range.py",
-    "audit/verify.py",
-    "audit/verify_snapshots.py",
-    "audit/call_rules.py",
+    "audit/verification/verifier.py",
+    "audit/verification/snapshots.py",
+    "audit/verification/call_rules.py",
     "audit/archive.py",
-    "audit/unfoldable_calls.py",
+    "audit/unreplayable_calls.py",
 )
 WANTED = os.environ.get("EPOCHFENCE_COMPILE", "")
 
@@ -155,12 +155,12 @@ def _run(directory: Path, *arguments: str) -> None:
 def write_codecs(scratch: Path) -> None:
     """Write the text of each codec as a module of the copy in `scratch`."""
     sys.path.insert(0, str(ROOT / "processor"))
+    from epochfence.wire.bundled_codecs import PRECOMPILED_PACKAGE, generate_appending_source, generate_decoder_source
     from epochfence.wire.data_files import legacy_schema_names, schema_names
-    from epochfence.wire.own_codecs import PRECOMPILED_PACKAGE, generate_appending_source, generate_decoder_source
 
     folder = scratch.joinpath(*PRECOMPILED_PACKAGE.split("."))
     folder.mkdir()
-    (folder / "__init__.py").write_text('"""The codecs of our schemas, as wire/own_codecs.py writes them."""\n')
+    (folder / "__init__.py").write_text('"""The codecs of our schemas, as wire/bundled_codecs.py writes them."""\n')
     for schema in (*schema_names(), *legacy_schema_names()):
         for maker in (generate_decoder_source, generate_appending_source):
             source = maker(schema)
@@ -172,7 +172,7 @@ def _header(schema: str, maker: str, named: dict[str, Any]) -> str:
     """Imports and constants for all that a codec's text names."""
     from epochfence.wire.schemas import CLASSES, ENUMS
 
-    lines = [f"\nfrom epochfence.wire.own_codecs import {maker}", "from typing import Any, Final"]
+    lines = [f"\nfrom epochfence.wire.bundled_codecs import {maker}", "from typing import Any, Final"]
     types = {**ENUMS, **CLASSES}
     lines += [f"from {kind.__module__} import {kind.__name__} as {name}" for name, kind in types.items()]
     lines.append(f'NAMED: Final = {maker}("{schema}").globals')

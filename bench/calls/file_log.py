@@ -20,7 +20,7 @@ from bench.harness.report import Cell, count, figure, table
 from epochfence.clients import Committed, Planner, ToolRun, connect
 from epochfence.engine.file.decider import Decider
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.starting import fetch_processor_pid
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy

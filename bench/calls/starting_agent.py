@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.harness.processes import cpu_s_of
 from epochfence.agents import Fence, fenced
-from epochfence.log.file.starting import fetch_processor_pid
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 
 _LANES = 100
 

@@ -24,7 +24,7 @@ from epochfence.clients import Compensator, MemoryJournal, connect
 from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.starting import fetch_processor_pid
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy

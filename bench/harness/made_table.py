@@ -8,7 +8,7 @@ from bench.harness.stage import Stage
 from bench.harness.workload import random_bodies
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
-from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
+from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
 from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, InputPosition, build_stateless_rejection

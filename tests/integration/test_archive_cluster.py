@@ -11,12 +11,12 @@ from epochfence.agents import Fence, fenced, this_call
 from epochfence.audit import open_cluster
 from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
-from epochfence.operations.archive_cluster import ClusterArchiver
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_cluster import ClusterImport
+from epochfence.operations.archiving.cluster import ClusterArchiver
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms

@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.audit.archive import ClusterSource
 from epochfence.audit.export import export
 from epochfence.audit.export_reading import ExportSource
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
 from tests.support.independent.murmur2 import partition_of

@@ -16,8 +16,8 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from epochfence.audit.archive import ClusterSource
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import Settings, load_settings
 from tests.support.logs.written_log import decision_value, opened, write

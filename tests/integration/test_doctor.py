@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import create_topic
 from epochfence.log.topics import load_topic_specs
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind
-from epochfence.operations.doctor_waiting_calls import check_waiting_calls
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind
+from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event

@@ -10,7 +10,7 @@ import pytest
 from epochfence.audit import escalated_calls
 from epochfence.audit.archive import ClusterSource
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.connections import kafka, kafka_feed
 from epochfence.settings import load_settings

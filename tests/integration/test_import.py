@@ -4,11 +4,11 @@ import pytest
 
 from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.errors import UsageError
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_cluster import ClusterImport
-from epochfence.operations.import_to_file import import_to_file
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_cluster import ClusterImport
+from epochfence.operations.importing.to_file import import_to_file
 from epochfence.settings import load_settings
 from tests.support.logs.file_clock import FastLog
 from tests.support.logs.file_log import proof_of

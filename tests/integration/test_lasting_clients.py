@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.clients import connect
 from epochfence.clients.connections import kafka as kafka_connection
-from epochfence.clients.reading.group_reading import KafkaGroupReader
+from epochfence.clients.reading.group_reader import KafkaGroupReader
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.kafka import producer as producer_module
 from epochfence.log.kafka import reconnect

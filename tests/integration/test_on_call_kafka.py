@@ -7,7 +7,7 @@ import pytest
 from epochfence.audit import open_cluster
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.search import find_calls
-from epochfence.audit.stories import read_conversation
+from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients import connect
 from tests.support.logs import staged_incident as shop

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.operations.doctor import run_checks
-from epochfence.operations.doctor_findings import DiagnosisKind
+from epochfence.operations.diagnostics.doctor import run_checks
+from epochfence.operations.diagnostics.findings import DiagnosisKind
 from epochfence.settings import load_settings
 from tests.support.independent.codec import Codec
 from tests.support.logs import builders

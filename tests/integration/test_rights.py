@@ -51,7 +51,7 @@ from epochfence.log.kafka.acls_by_role import ROLES, Acl, get_required_acls
 from epochfence.log.kafka.open_transactions import TransactionInspector
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.topics import Role
-from epochfence.operations.archive_cluster import ClusterArchiver
+from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.publishing.publisher import PublisherOptions, publish
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome

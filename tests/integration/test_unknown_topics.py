@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.errors import UsageError
 from epochfence.log.kafka.reader import Stopped
-from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 

@@ -10,13 +10,13 @@ import pytest
 from epochfence.audit import open_cluster
 from epochfence.audit.archive import read_decisions
 from epochfence.audit.export import export
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Planner, connect
-from epochfence.operations.archive_cluster import ClusterArchiver
+from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.compaction import compact
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_cluster import ClusterImport
-from epochfence.operations.import_to_file import import_to_file
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_cluster import ClusterImport
+from epochfence.operations.importing.to_file import import_to_file
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
 from tests.support.logs.file_clock import DAY_MS, FastLog

@@ -8,8 +8,8 @@ import pytest
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import plan
-from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.holding import HoldsLedger
+from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene

@@ -6,14 +6,14 @@ from unittest import mock
 
 import pytest
 
-from epochfence.call_view import CallView, State
-from epochfence.call_view.states import state_of_record
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.planner import Terms
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import state_after
-from epochfence.stories.closings import describe_resolution
+from epochfence.stories.call_view import CallView
+from epochfence.stories.resolutions import describe_resolution
+from epochfence.stories.states import State, state_of_record
 from epochfence.testing import MemoryCluster, run
 from tests.support.contract.operator import charged_late, escalated
 from tests.support.contract.planner import LONG_MS, answer_ok, decisions_of, planning

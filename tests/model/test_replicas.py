@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.rollback.fact_loading import PlanLoader
+from epochfence.calls.rollback.plan_loader import PlanLoader
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
 from tests.support.replicas.explore import OPERATOR, STOPS, explore, play

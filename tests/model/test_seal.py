@@ -30,7 +30,7 @@ from epochfence.simulation.seal_model import (
     SealRules,
     WrongError,
 )
-from epochfence.simulation.seal_orders import (
+from epochfence.simulation.seal_scenarios import (
     FaultSchedule,
     LateEndTxnScenario,
     RebalanceScenario,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from epochfence.audit import verify_on_disk
-from epochfence.audit.verify import prove
+from epochfence.audit.verification import on_disk
+from epochfence.audit.verification.verifier import prove
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters
@@ -127,7 +127,7 @@ def test_the_log_is_sound_before_it_is_damaged() -> None:
 
 @pytest.mark.parametrize("topic", [DECISIONS, TABLE, *NAMES])
 def test_a_verification_on_the_disk_finds_the_same(topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verify_on_disk, "_CACHE_SIZE", 1)
+    monkeypatch.setattr(on_disk, "_CACHE_SIZE", 1)
     without_beginning = MemoryArchive()
     without_beginning.topics = {name: records[5 * (name == topic) :] for name, records in SOUND.topics.items()}
     damaged = (_damaged(topic, damage, seed) for damage in (_drop, _swap, _cut) for seed in range(3))

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from epochfence.audit.archive import Extent
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import CLAIMS, FindingKind
+from epochfence.audit.verification.findings import CLAIMS, FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Reason, Verdict

@@ -20,6 +20,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from epochfence.wire.bundled_codecs import get_decoder, get_encoder
 from epochfence.wire.compiler import (
     DecodeError,
     Decoder,
@@ -29,7 +30,6 @@ from epochfence.wire.compiler import (
     compile_decoder,
     compile_encoder,
 )
-from epochfence.wire.own_codecs import get_decoder, get_encoder
 from epochfence.wire.schemas import CLASSES, ENUMS
 from tests.support.logs.avro_data import Named, data, named_types
 from tests.vectors.values import RECORD

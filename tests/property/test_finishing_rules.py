@@ -4,7 +4,7 @@ import random
 from itertools import product
 
 from epochfence.calls.finishing import rules
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]
 FLAGS = ("runs_here", "may_try", "has_tried", "has_started", "has_inner_calls")

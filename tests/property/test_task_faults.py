@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.assignment import split_table_rewrite
-from epochfence.engine.recovery_at_start import Recovery
+from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
 from epochfence.log.running_hash import RunningChain

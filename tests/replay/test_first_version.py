@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause

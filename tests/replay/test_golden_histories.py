@@ -12,8 +12,8 @@ import pytest
 
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_reading import ExportSource
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters, check_admission
 from epochfence.protocol.fold import match_row

@@ -11,14 +11,15 @@ import pytest
 from epochfence.agents import Fence, fenced
 from epochfence.audit import export_files, open_export
 from epochfence.audit.archive import FileSource
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.connections import file_reading
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file import archived, records
+from epochfence.log.file import archive_commands, records
 from epochfence.log.file.database import LogFile
-from epochfence.operations import archive_file, archive_folder
+from epochfence.operations.archiving import file as archive_file
+from epochfence.operations.archiving import segments
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.conventions.ledgers import key_use
 from epochfence.protocol.events import Compensation, Timeout
@@ -79,7 +80,7 @@ def test_programs_go_on_while_the_command_archives(path, tmp_path):
 
 
 def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, monkeypatch):
-    monkeypatch.setattr(archive_folder, "SEGMENT_DECISIONS", 6)
+    monkeypatch.setattr(segments, "SEGMENT_DECISIONS", 6)
     monkeypatch.setattr(archive_file, "_DELETE_BATCH_SIZE", 2)
     with FastLog(path, 100) as log:
         for day in range(8):
@@ -91,7 +92,7 @@ def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, mon
         def order(word, value):
             begins = [log.decider._log.start_offset("decisions", number) for number in range(4)]
             step = log.order(word, value)
-            if word == archived.DROP and begins != [
+            if word == archive_commands.DROP and begins != [
                 log.decider._log.start_offset("decisions", one) for one in range(4)
             ]:
                 raise KeyboardInterrupt
@@ -214,7 +215,7 @@ def test_a_step_of_the_clock_archives_nothing(path, tmp_path):
 
 def test_a_damaged_segment_deletes_nothing(path, tmp_path):
     def stop(word, value):
-        if word == archived.DROP:
+        if word == archive_commands.DROP:
             raise KeyboardInterrupt
         return log.order(word, value)
 

@@ -18,9 +18,9 @@ from epochfence.clients import Compensator, FileJournal, MemoryJournal, Planner,
 from epochfence.clients.journal.interfaces import Done
 from epochfence.errors import ClusterError
 from epochfence.log.file import records
-from epochfence.operations import archive_file, archive_folder
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_file import import_to_file
+from epochfence.operations.archiving import file, segments
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_file import import_to_file
 from tests.support.logs.archive_checks import assert_verified, assert_verified_without_bodies, whole
 from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S, end_processors
@@ -96,7 +96,7 @@ def test_earlier_segments_lose_only_the_bodies_of_that_age(path, tmp_path, monke
         log.archive(folder, 30)
         assert_verified(whole(path))
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr(archive_folder.shutil, "rmtree", mock.Mock(side_effect=KeyboardInterrupt))
+            patch.setattr(segments.shutil, "rmtree", mock.Mock(side_effect=KeyboardInterrupt))
             log.archive(folder, 250, without_bodies=True)
         assert len(list(folder.iterdir())) == 2
         for days, left in (250, ["second", "third"]), (150, ["third"]), (250, ["third"]), (30, []):
@@ -154,7 +154,7 @@ def test_a_sender_cannot_hide_its_call_from_the_verification(path):
 
 
 def test_a_long_reader_is_reported_and_not_passed_over(path, tmp_path, monkeypatch):
-    monkeypatch.setattr(archive_file, "_READER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(file, "_READER_TIMEOUT_S", 0.0)
     with FastLog(path, 100) as log:
         personal_calls(log, "old")
         log.now_ms += 95 * DAY_MS

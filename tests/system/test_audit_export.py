@@ -24,7 +24,7 @@ from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.export_reading import ExportSource
-from epochfence.audit.verify import create_proof, prove, verify_in_parallel
+from epochfence.audit.verification.verifier import create_proof, prove, verify_in_parallel
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.protocol.admission import Parameters

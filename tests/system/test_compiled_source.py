@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import hatch_build
+from epochfence.wire.bundled_codecs import generate_appending_source, generate_decoder_source
 from epochfence.wire.data_files import legacy_schema_names, schema_names
-from epochfence.wire.own_codecs import generate_appending_source, generate_decoder_source
 from hatch_build import HOT, ROOT
 
 PACKAGE = ROOT / "processor" / "epochfence"

@@ -20,7 +20,7 @@ from epochfence.errors import ClusterError, LogError
 from epochfence.log.file.database import DEFAULT_PARTITIONS, DiskError, LogFile
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import call_with_socket_path, open_socket
-from epochfence.log.file.starting import connect_to_processor
+from epochfence.log.file.processor_launcher import connect_to_processor
 from epochfence.settings import Settings
 from tests.support.logs.builders import call
 from tests.support.logs.file_log import address, processors_of, run

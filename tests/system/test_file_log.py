@@ -17,14 +17,14 @@ from epochfence.clients import Committed, Permit, Planner, Unknown, blocking, co
 from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file.run import run_in_foreground
 from epochfence.errors import LogError, MisplacedError, UsageError
-from epochfence.log import choice
-from epochfence.log.file import paths, starting
+from epochfence.log import discovery
+from epochfence.log.file import paths, processor_launcher
 from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
 from epochfence.log.file.file_system_checks import is_single_file_mount, read_file_system_type, validate_log_path
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import call_with_socket_path, open_socket, resolve_log_path, socket_path
+from epochfence.log.file.processor_launcher import READY, fetch_processor_pid, start_processor
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import READY, fetch_processor_pid, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings
 from tests.support.logs.file_log import address, end_processors, processors_of, proof_of, run
@@ -172,9 +172,9 @@ def test_a_folder_that_is_closed_to_this_user_is_named(folder: Path) -> None:
 
 def test_a_users_folder_that_cannot_be_made_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", "/proc/nowhere")
-    monkeypatch.setattr(choice.BrokerDirectory, "status", lambda broker: None)
+    monkeypatch.setattr(discovery.BrokerDirectory, "status", lambda broker: None)
     with pytest.raises(UsageError, match="/proc/nowhere/epochfence cannot be made"):
-        choice.find_log(Settings())
+        discovery.find_log(Settings())
 
 
 def test_a_file_that_is_no_log(folder: Path) -> None:
@@ -370,7 +370,7 @@ def test_a_processor_whose_client_ended_during_the_start_serves_the_next_one(
 ) -> None:
     path = folder / "agent.epochfence"
     monkeypatch.setattr(
-        starting, "read_startup_report", lambda pipe, timeout_s: READY
+        processor_launcher, "read_startup_report", lambda pipe, timeout_s: READY
     )  # then it is closed, as by Ctrl-C
     assert start_processor(path, ProcessorOptions.from_settings(Settings()))
     until(lambda: fetch_processor_pid(path), "the processor")

@@ -13,7 +13,7 @@ import pytest
 from epochfence.clients import Committed, FileJournal, blocking
 from epochfence.clients.journal.file import JournalError
 from epochfence.errors import LogError
-from epochfence.log.file.starting import fetch_processor_pid
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.processes.verbs import environment, start_verb
 from tests.support.waiting import until

@@ -18,7 +18,7 @@ from epochfence.clients.function_runner import ToolRun
 from epochfence.engine.file import server
 from epochfence.engine.file.run import run_in_foreground
 from epochfence.log.file.paths import call_with_socket_path, open_socket
-from epochfence.log.file.starting import fetch_processor_pid
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings
 from tests.support.chaos.preloaded import compiled

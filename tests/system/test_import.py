@@ -7,8 +7,8 @@ from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_file import import_to_file
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_file import import_to_file
 from tests.support.logs.file_clock import PREFIX
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.logs.imported_log import go_on, used_log

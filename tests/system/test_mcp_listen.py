@@ -14,7 +14,7 @@ import pytest
 from mcp.server.mcpserver import Context, MCPServer
 from starlette.responses import Response
 
-from epochfence.mcp_proxy.transport import listen_requests, listen_sessions
+from epochfence.mcp_proxy.transport import listen_sessionless, listen_sessions
 from epochfence.mcp_proxy.transport.listen import ListenerApp
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to, messages_in, standing_alone
@@ -109,7 +109,7 @@ def test_servers_of_clients_that_have_left_end(tmp_path: Path, monkeypatch: pyte
             assert left.call("free_seat", seat="1").status_code == 404
             assert silent.words("free_seat", seat="1") == "free"
             monkeypatch.setattr(listen_sessions, "MAX_IDLE_SESSIONS", 0)
-            monkeypatch.setattr(listen_requests, "IDLE_TIMEOUT_S", 0.1)
+            monkeypatch.setattr(listen_sessionless, "IDLE_TIMEOUT_S", 0.1)
             until(lambda: servers_of(fence) == 1, "the idle servers to end")
             assert listens.words("free_seat", seat="1") == "free"
 
@@ -134,7 +134,7 @@ def test_calls_at_the_same_time_get_their_own_logs_and_pings(tmp_path: Path, mon
         return response
 
     begun = []
-    monkeypatch.setattr(listen_requests, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(listen_sessionless, "PING_INTERVAL_S", 0.05)
     with (
         served(lambda _: server.streamable_http_app()) as origin,
         Fence(tmp_path, "", url=f"{origin}/mcp", **log_in_file(tmp_path)) as fence,

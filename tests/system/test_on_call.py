@@ -16,9 +16,9 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from epochfence.audit.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.clients import connect
 from epochfence.clients.call_ids import for_step
-from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.errors import UsageError
 from tests.support.logs import staged_incident as shop
 from tests.support.logs.file_log import address, end_processors, run

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from epochfence.agents.values.stored_errors import deserialize_error, serialize_error
+from epochfence.agents.tool_errors.stored_errors import deserialize_error, serialize_error
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors import declaration
-from epochfence.clients.tool_errors.authorship import is_user_class
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.messages import withhold_message
+from epochfence.clients.tool_errors.user_code import is_user_class
 from tests.support.releases.earlier_version import unpack_commit
 from tests.support.servers import planned_http, sdk_clients
 from tests.support.servers.planned_http import answer, raised_by
@@ -150,7 +150,7 @@ def test_sqlalchemy_keeps_the_error_of_its_driver():
 
 def test_version_0_5_0_and_this_one_read_each_others_errors(refused, tmp_path, monkeypatch):
     monkeypatch.setattr(declaration, "is_users_class", is_user_class, raising=False)
-    released = runpy.run_path(unpack_commit("5ed45c3", tmp_path) / "epochfence/agents/values/stored_errors.py")
+    released = runpy.run_path(unpack_commit("5ed45c3", tmp_path) / "epochfence/agents/tool_errors/stored_errors.py")
     for name, (sdk, _, _) in LIBRARIES.items():
         error = refused(sdk)
         declared = (type(error),)

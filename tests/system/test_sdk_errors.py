@@ -12,7 +12,7 @@ import httpx
 import pytest
 import requests
 
-from epochfence.agents.values.stored_errors import serialize_error
+from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.clients.tool_errors import table
 from epochfence.clients.tool_errors.classification import classify, is_refusal
 from epochfence.clients.tool_errors.messages import format_refusal_reason

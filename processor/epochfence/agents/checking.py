@@ -20,7 +20,6 @@ from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.stored_arguments import MODEL_ARGUMENTS_KEY, StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
-from epochfence.call_view import CallView, State
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_ids import for_business_key
@@ -34,6 +33,8 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings, load_settings
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State
 from epochfence.text.printable import printable
 
 _BLOCKS_UNDO = (MismatchConsequence.ESCALATES, MismatchConsequence.ESCALATES_IF_READ)

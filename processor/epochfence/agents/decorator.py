@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import framework_tools
-from epochfence.agents.history.recorded_answer import RECORDED_RESULT, RecordedResult
+from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, get_current_site, this_call
 from epochfence.agents.tool_options import (
@@ -26,10 +26,10 @@ from epochfence.agents.tool_options import (
 )
 from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
-from epochfence.clients.returned_work import await_fully
-from epochfence.clients.tool_errors.authorship import register_calling_package
+from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
+from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, require_callable, require_type
 from epochfence.logger import Logger

@@ -28,21 +28,21 @@ from pathlib import Path
 from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
-from epochfence.agents.decorated_coroutines import call_wrapper
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, assume_known
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.standing_calls import describe_nested_effects, may_have_nested_effects
+from epochfence.agents.history.nested_effects import describe_nested_effects, may_have_nested_effects
 from epochfence.agents.history.turn_log import TurnLog
-from epochfence.agents.identity.digests_in_thread import precompute_digests, use_digests
+from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
+from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
 from epochfence.agents.scope.transactions import TransactionBlock
+from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
-from epochfence.agents.undo_and_lookup import build_runtime_tools
 from epochfence.agents.values.answers import is_convertible
 from epochfence.agents.values.serialization import resolve_annotation
 from epochfence.calls import Calls, TakenBack

@@ -37,6 +37,9 @@ from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
+from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
+from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model, serialize_error
+from epochfence.agents.tool_errors.summaries import summarize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import (
     AWAITED,
@@ -48,15 +51,12 @@ from epochfence.agents.values.answers import (
     serialize_result,
 )
 from epochfence.agents.values.arguments import CallArguments
-from epochfence.agents.values.error_masking import Mask, collect_secret_fragments, is_client
-from epochfence.agents.values.error_summaries import summarize_error
 from epochfence.agents.values.serialization import (
     StoredValue,
     ValueChangedError,
     decode_bytes,
     has_omitted_fields,
 )
-from epochfence.agents.values.stored_errors import deserialize_error, format_error_for_model, serialize_error
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.call_log import parse_json_object
@@ -74,9 +74,9 @@ from epochfence.clients.function_runner import (
     should_record_messages,
     with_early_slot_release,
 )
+from epochfence.clients.lazy_results import await_fully, require_has_run, to_sync_bool
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
-from epochfence.clients.returned_work import await_fully, require_has_run, to_sync_bool
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError

@@ -45,7 +45,7 @@ from typing import Annotated, Any, NotRequired, TypeAlias
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import langchain_messages, recorded_answer
+from epochfence.agents.history import langchain_messages, recorded_result
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
@@ -549,7 +549,7 @@ class _ResultReplay:
     def __enter__(self) -> "_ResultReplay":
         # Middleware may swap the real tool back in, so it must return the recorded result too.
         if self.call is not None:
-            self._stack.enter_context(recorded_answer.replay_result(self.call.tool, self.call.answer))
+            self._stack.enter_context(recorded_result.replay_result(self.call.tool, self.call.answer))
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> bool:

@@ -9,8 +9,8 @@ from prometheus_client.registry import Collector
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.tool_options import OPEN_FENCES
-from epochfence.call_view import State
 from epochfence.calls.monitoring.measurement import OUTCOMES, RECORDERS, Measurement
+from epochfence.stories.states import State
 
 _PREFIX = "epochfence_agent_"
 _AGENT_GAUGES = {

@@ -38,7 +38,7 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
-from epochfence.agents.history import recorded_answer
+from epochfence.agents.history import recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
@@ -152,7 +152,7 @@ class FenceCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
         """Run a tool call through the fence, unless a recorded result is being replayed."""
-        if recorded_answer.RECORDED_RESULT.get() is not None:
+        if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
         tool = self._fence.tool_of(_get_function_or_name(ctx, call.tool_name))
         identity = partial(_build_identity, ctx, call)
@@ -639,7 +639,7 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
     validated = ValidatedToolCall(call_part, manager.tools[call.name], context, True, dict(call.arguments))
     result = _rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
-    with recorded_answer.replay_result(call.tool, result):
+    with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 
 

@@ -28,7 +28,9 @@ from epochfence.agents.history.missed_calls import (
     PendingUpdate,
 )
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.history.own_answers import ResultGetter
+from epochfence.agents.history.overridden_results import ResultGetter
+from epochfence.agents.history.rewind_position import RetainedHistory
+from epochfence.agents.history.rewinding import fetch_end_bookmark
 from epochfence.agents.history.rules import AskedCall, Message
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
@@ -37,8 +39,6 @@ from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.conversations import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
-from epochfence.compat.agents.placement import RetainedHistory
-from epochfence.compat.agents.rewinding import fetch_end_bookmark
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 

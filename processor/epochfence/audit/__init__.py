@@ -30,8 +30,8 @@ from epochfence.audit.render.timeline import page as timeline_page
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.time_ranges import TimeRange, parse_time_ms
 from epochfence.audit.timeline import Moment, Timeline, read_timeline
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Finding, FindingKind, Proof
+from epochfence.audit.verification.findings import Finding, FindingKind, Proof
+from epochfence.audit.verification.verifier import prove
 from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
 
 __all__ = [

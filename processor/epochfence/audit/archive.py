@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
-from epochfence.audit.verify_findings import ChainHead
+from epochfence.audit.verification.findings import ChainHead
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file.archived import ARCHIVE_DIRECTORY_KEY, archived_checkpoint_key
+from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, archived_checkpoint_key
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file_address, resolve_log_path
@@ -28,7 +28,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.sealed_range import SealedRange
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from epochfence.audit.archive import Archive, create_decision_reader
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
-from epochfence.protocol.conventions.remarks import parse_event_reason
+from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import LEDGER_PREFIX, is_ledger_decision, is_ledger_request

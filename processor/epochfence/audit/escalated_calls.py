@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from epochfence.audit.archive import Archive, ClusterSource, read_decisions_in
-from epochfence.audit.snapshot_stories import read_snapshot_escalations
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.snapshot_escalations import read_snapshot_escalations
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory

@@ -27,7 +27,7 @@ from epochfence.audit.export_manifest import (
     write_manifest,
 )
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
-from epochfence.audit.verify_table import is_table_truncated
+from epochfence.audit.verification.table import is_table_truncated
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from epochfence.audit.archive import Extent
-from epochfence.audit.verify_findings import ChainHead
+from epochfence.audit.verification.findings import ChainHead
 from epochfence.errors import UsageError
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import INITIAL_CHAIN

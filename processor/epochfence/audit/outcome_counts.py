@@ -13,14 +13,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS
-from epochfence.call_view import CallView, State
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.finishing import parse_finished_by
 from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
+from epochfence.stories.call_view import CallView
 from epochfence.stories.sentences import format_group_reason, matches_tool_name
+from epochfence.stories.states import State
 
 _BATCH_SIZE = 2_000
 _MAX_UNHASHED_ID_CHARS = 60

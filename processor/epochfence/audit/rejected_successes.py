@@ -21,7 +21,7 @@ from epochfence.audit.rejected_inputs import (
     format_call_ids,
     read_rejected,
 )
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_decisions_by_key
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_decisions_by_key
 from epochfence.log.kafka.reader import Stopped
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result

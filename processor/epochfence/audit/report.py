@@ -22,13 +22,14 @@ from epochfence.audit.archive import Archive, Decided, FileSource, describe_miss
 from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
 from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
-from epochfence.call_view import CallView, State
-from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
 from epochfence.stories import Story
+from epochfence.stories.call_view import CallView
+from epochfence.stories.repeated_undos import RepeatedUndoDetector
+from epochfence.stories.states import State
 from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS

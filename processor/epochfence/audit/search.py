@@ -15,11 +15,11 @@ from uuid import UUID
 
 from epochfence.audit.archive import Archive, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.conventions.relations import RESERVED_LABELS
-from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.stories import Story

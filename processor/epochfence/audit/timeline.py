@@ -22,12 +22,12 @@ from epochfence.audit.archive import (
     require_decision,
 )
 from epochfence.audit.erasure import is_marked_erased
-from epochfence.audit.render.decision_sentences import explain_decision, format_dispatch
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
+from epochfence.audit.render.messages import explain_decision, format_dispatch
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.log.interface import LogRecord, PartitionHistory
+from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.conventions.relations import to_undo_id
-from epochfence.protocol.conventions.remarks import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType

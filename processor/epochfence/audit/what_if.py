@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, describe_missing_data, read_decisions
 from epochfence.audit.erasure import is_marked_erased
-from epochfence.audit.verify_findings import find_first_difference
+from epochfence.audit.verification.findings import find_first_difference
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -36,7 +36,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.walk import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
+from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
 from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.routing import partition_for_key
 

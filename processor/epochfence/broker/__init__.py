@@ -14,7 +14,7 @@ require_posix()
 from epochfence.broker.cluster import ProvidedCluster, provide_cluster
 from epochfence.broker.docker import DockerBroker, pinned_image
 from epochfence.broker.local import LocalBroker
-from epochfence.log.choice import find_cluster, find_log
+from epochfence.log.discovery import find_cluster, find_log
 from epochfence.log.local_broker import RunningBroker, default_directory
 
 __all__ = [

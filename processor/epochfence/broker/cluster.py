@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from epochfence.broker.docker import DockerBroker
 from epochfence.broker.local import LocalBroker
 from epochfence.errors import UsageError
-from epochfence.log.choice import SET_CLUSTER_HINT, require_sasl_user
+from epochfence.log.discovery import SET_CLUSTER_HINT, require_sasl_user
 from epochfence.settings import Settings
 
 Progress = Callable[[str], None]

@@ -21,9 +21,9 @@ from pathlib import PurePath
 from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import fleet
-from epochfence.protocol.conventions.fleet import AlertDelivery
+from epochfence.protocol.conventions import replica_coordination
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.replica_coordination import AlertDelivery
 from epochfence.system.asyncio_compat import timeout
 
 _MAX_INSPECTION_DEPTH = 5
@@ -101,7 +101,7 @@ class AlertDeduplicator:
     async def deliver(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
         """Send the alert unless another replica has. Return False while another replica holds the lease."""
         decision = cause.decision
-        call_alerts = fleet.alert_ledger(CallRef(decision.call_id, decision.incarnation or 0))
+        call_alerts = replica_coordination.alert_ledger(CallRef(decision.call_id, decision.incarnation or 0))
         ledger = self._call_log.ledger(
             replace(call_alerts, name=f"{call_alerts.name}/{fingerprint_callback(self._callback)}")
         )

@@ -9,13 +9,13 @@ import asyncio
 from contextlib import aclosing
 
 from epochfence.calls.call_log import CallLog, CallState, OpenedState, is_settled, require_known, to_call_ref
-from epochfence.calls.finishing.tries_ledger import AttemptLedger
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import ClusterError
+from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.tries import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 

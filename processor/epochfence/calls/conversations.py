@@ -37,7 +37,7 @@ from epochfence.calls.call_log import (
     to_label,
 )
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, RUN_ID, ExclusiveRun, read_valid_records
-from epochfence.calls.finishing.tries_ledger import read_attempt_outcome
+from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import find_first_requests, to_listed_call
@@ -56,6 +56,7 @@ from epochfence.clients.outcomes import (
     UnderWay,
 )
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import (
     CallReported,
@@ -66,7 +67,6 @@ from epochfence.protocol.conventions.ledgers import (
 )
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL, PARENT_LABEL
-from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.events import ToolCall
 
 IsMissing = Callable[[dict[str, Any]], bool | None]

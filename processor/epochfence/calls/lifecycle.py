@@ -18,7 +18,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls import repetition_rules, used_keys
-from epochfence.calls.advice.facts import load_request_inputs
+from epochfence.calls.admission import EarlierCallWait
+from epochfence.calls.advice.inputs import load_request_inputs
 from epochfence.calls.advice.rules import NOT_DONE, AbortedState, AdviceInputs, ReportedEffect, classify_effect
 from epochfence.calls.call_log import (
     CallState,
@@ -30,14 +31,13 @@ from epochfence.calls.call_log import (
     to_call_ref,
 )
 from epochfence.calls.conversations import has_later_effect
-from epochfence.calls.earlier_call_wait import EarlierCallWait
+from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS, read_attempt_outcome
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.retry_loop import RetryLoop
 from epochfence.calls.finishing.rules import can_rerun
-from epochfence.calls.finishing.tries_ledger import MAX_START_DELAY_MS, read_attempt_outcome
 from epochfence.calls.identity import Identity, advance_newest_run, fetch_newest_run
-from epochfence.calls.inner_calls import pause_deadlines
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
+from epochfence.calls.nested_calls import pause_deadlines
 from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunAction, RunOutcome
@@ -45,7 +45,7 @@ from epochfence.calls.request import Ended, OuterCallEndedError, Request, Servic
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Lineage, Run, RunPhase
-from epochfence.calls.run_until_deadline import SingleAttempt
+from epochfence.calls.single_attempt import SingleAttempt
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import (
     Cancelled,

@@ -9,12 +9,12 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import claim_unused_start_right
+from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
-from epochfence.protocol.conventions.tries import AttemptOutcome
 
 
 async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> None:

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 
-from epochfence.call_view.progress import CallProgress, ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
@@ -26,6 +25,7 @@ from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
+from epochfence.stories.progress import CallProgress, ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_WATCHED_TARGETS = 10_000

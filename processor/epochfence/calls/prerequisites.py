@@ -19,8 +19,8 @@ from collections.abc import Awaitable
 from typing import Any
 
 from epochfence.calls import used_keys
+from epochfence.calls.admission import EarlierCallWait
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
-from epochfence.calls.earlier_call_wait import EarlierCallWait
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, fetch_newest_run

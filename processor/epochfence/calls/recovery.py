@@ -22,8 +22,8 @@ from typing import Any, NoReturn
 
 from epochfence.calls.alert_deduplication import AlertDeduplicator
 from epochfence.calls.call_log import NO_RUNNER, CallLog
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, settled_at_ms
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
@@ -31,7 +31,7 @@ from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.attention import AttentionFunction
-from epochfence.clients.closing_lookup import may_be_kept_by_operator
+from epochfence.clients.closing_search import may_be_kept_by_operator
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import OWNER_HEAD_START_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.journal.interfaces import CompensatorJournal
@@ -39,15 +39,15 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.planner_call import may_have_unused_start_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
-from epochfence.compat.calls.older_replicas import LegacyReplicaMonitor
+from epochfence.compat.calls.legacy_replicas import LegacyReplicaMonitor
 from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.remarks import ReasonCode
-from epochfence.protocol.conventions.tries import Attempts
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict

@@ -19,8 +19,8 @@ from epochfence.clients.ledgers import LedgerHead, to_stored_name
 from epochfence.clients.planner_call import wait_for_decision
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import fleet
-from epochfence.protocol.conventions.fleet import QueueEntry, QueueJoined, QueueLeft
+from epochfence.protocol.conventions import replica_coordination
+from epochfence.protocol.conventions.replica_coordination import QueueEntry, QueueJoined, QueueLeft
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 
 _STALL_TIMEOUT_PER_TICKET_S = 1.0
@@ -55,7 +55,7 @@ class TicketsAhead:
 
 
 def watch_queue(call_log: CallLog, resource: str) -> Watch:
-    return call_log.connection.watch(LEDGER_PREFIX + to_stored_name(fleet.queue_ledger(resource).name))
+    return call_log.connection.watch(LEDGER_PREFIX + to_stored_name(replica_coordination.queue_ledger(resource).name))
 
 
 def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
@@ -63,7 +63,7 @@ def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | 
     response = parse_ledger_response(committed.decision)
     if response is None:
         return 0, None
-    return response.state.entry_count, fleet.queue_ledger("").parse(parse_json_object(response.body))
+    return response.state.entry_count, replica_coordination.queue_ledger("").parse(parse_json_object(response.body))
 
 
 def is_foreign_ticket(committed: CommittedDecision, waiter_id: str) -> bool:
@@ -80,7 +80,7 @@ class Ticket:
         self._resource = resource
         self._waiter_id = waiter_id
         self._is_running = is_running
-        self._ledger = call_log.ledger(fleet.queue_ledger(resource))
+        self._ledger = call_log.ledger(replica_coordination.queue_ledger(resource))
         self._number: int | None = None
         self._had_turn = False
         self.has_waited = False

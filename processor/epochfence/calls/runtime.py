@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
-from epochfence.calls.advice.facts import load_call_inputs
+from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, require_known
 from epochfence.calls.cancellation import abort_call
@@ -51,8 +51,8 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.tries import attempts_ledger
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout

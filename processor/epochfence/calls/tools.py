@@ -14,7 +14,7 @@ from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompens
 from epochfence.clients.function_runner import PreStartCheck
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]

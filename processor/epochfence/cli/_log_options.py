@@ -20,7 +20,7 @@ from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
-from epochfence.log.choice import format_log_options
+from epochfence.log.discovery import format_log_options
 from epochfence.log.file.paths import is_file_address
 from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.protocol.records import CallRecord

@@ -16,7 +16,14 @@ from epochfence.audit.render.report_sections import ReportSections, build_report
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
-from epochfence.cli._lines import MAX_LINE_WIDTH, STATE_STYLES, format_utc_time, get_output_width, no_wrap, truncate
+from epochfence.cli._line_printer import (
+    MAX_LINE_WIDTH,
+    STATE_STYLES,
+    format_utc_time,
+    get_output_width,
+    no_wrap,
+    truncate,
+)
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 from epochfence.stories.commands import format_command

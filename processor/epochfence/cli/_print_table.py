@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
-from epochfence.cli._lines import (
+from epochfence.cli._line_printer import (
     MAX_LINE_WIDTH,
     STATE_STYLES,
     STATE_WIDTH,

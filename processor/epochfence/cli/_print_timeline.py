@@ -10,10 +10,10 @@ from dataclasses import replace
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.audit.render.decision_sentences import format_dispatch
+from epochfence.audit.render.messages import format_dispatch
 from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
-from epochfence.cli._lines import (
+from epochfence.cli._line_printer import (
     STATE_STYLES,
     STATUS_STYLES,
     UNSETTLED_STYLE,
@@ -21,7 +21,7 @@ from epochfence.cli._lines import (
     get_output_width,
     truncate,
 )
-from epochfence.cli._print_stories import render_fields, render_suggested_commands
+from epochfence.cli._print_summaries import render_fields, render_suggested_commands
 from epochfence.cli.decisions import VERDICT_STYLES
 from epochfence.protocol.vocabulary import Status
 from epochfence.text.printable import printable

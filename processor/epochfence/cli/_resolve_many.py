@@ -16,15 +16,15 @@ from typing import NamedTuple
 
 import typer
 
-from epochfence.audit.render.decision_sentences import format_manual_undo_advice, format_outstanding_effects
-from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.audit.console.groups import group_escalated
+from epochfence.audit.render.messages import format_manual_undo_advice, format_outstanding_effects
+from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
 from epochfence.cli._print_table import build_call_row, build_header, encode_call_json
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.reading.epoch_table import LocatedCall
-from epochfence.console.groups import group_escalated
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.operations.call_names import find_unknown_names
@@ -36,8 +36,8 @@ from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
 from epochfence.stories import State, Story, state_after
 from epochfence.stories.causes import describe_escalation
-from epochfence.stories.closings import describe_resolution
 from epochfence.stories.commands import format_tool_option, shell_quote
+from epochfence.stories.resolutions import describe_resolution
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line
 

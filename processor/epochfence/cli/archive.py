@@ -16,12 +16,12 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
-from epochfence.log.choice import find_log
+from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs
-from epochfence.operations.archive_cluster import ClusterArchiver
-from epochfence.operations.archive_file import FileArchiver, make_command_sender
-from epochfence.operations.archive_folder import ArchiveResult
+from epochfence.operations.archiving.cluster import ClusterArchiver
+from epochfence.operations.archiving.file import FileArchiver, make_command_sender
+from epochfence.operations.archiving.segments import ArchiveResult
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable

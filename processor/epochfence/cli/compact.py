@@ -5,7 +5,7 @@ import typer
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.errors import UsageError
-from epochfence.log.choice import find_log
+from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations import compaction
 from epochfence.settings import load_settings

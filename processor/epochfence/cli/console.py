@@ -8,13 +8,13 @@ from typing import Annotated
 
 import typer
 
+from epochfence.audit.console.access import TOKEN_VARIABLE, AccessRules
+from epochfence.audit.console.dashboard import LogFollower
+from epochfence.audit.console.pages import PageRenderer
 from epochfence.audit.time_ranges import parse_duration_ms
 from epochfence.cli._log_options import format_portable_options, open_live_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
-from epochfence.console.access import TOKEN_VARIABLE, AccessRules
-from epochfence.console.first_page import LogFollower
-from epochfence.console.pages import PageRenderer
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, format_install_command
 
@@ -47,7 +47,7 @@ def console(
     tunnel or a reverse proxy.
     """
     try:
-        from epochfence.console.server import Console
+        from epochfence.audit.console.server import Console
     except ModuleNotFoundError as error:
         raise UsageError(f"the console needs {error.name}: {format_install_command('console')}") from None
     set_write_error_policy(WriteErrorPolicy.IGNORE)

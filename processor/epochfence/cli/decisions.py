@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import find_log
-from epochfence.cli._lines import (
+from epochfence.cli._line_printer import (
     STATE_STYLES,
     STATE_WIDTH,
     STATUS_STYLES,

@@ -5,8 +5,8 @@ from typing import Annotated
 import typer
 
 from epochfence.cli._options import BootstrapServers
-from epochfence.demo.show import run_demo
-from epochfence.demo.stage import Interrupted
+from epochfence.demo.runner import run_demo
+from epochfence.demo.signals import Interrupted
 from epochfence.settings import load_settings
 
 

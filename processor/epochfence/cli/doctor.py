@@ -6,10 +6,10 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import find_log
-from epochfence.cli._lines import LinePrinter
+from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
-from epochfence.operations.doctor import run_checks
+from epochfence.operations.diagnostics.doctor import run_checks
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable, printable_json
 

@@ -19,7 +19,7 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.independence import explore_two_calls
-from epochfence.simulation.seal_orders import explore_seal
+from epochfence.simulation.seal_scenarios import explore_seal
 from epochfence.simulation.world import PROMISE_DESCRIPTIONS, ExplorationSettings, Promise
 
 _PROMISES_HELP = "; ".join(f"{promise}: {text}" for promise, text in PROMISE_DESCRIPTIONS.items())

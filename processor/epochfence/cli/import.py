@@ -7,11 +7,11 @@ import typer
 
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
-from epochfence.log.choice import find_log
+from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_cluster import ClusterImport
-from epochfence.operations.import_to_file import import_to_file, require_empty_log
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_cluster import ClusterImport
+from epochfence.operations.importing.to_file import import_to_file, require_empty_log
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable
 

@@ -319,7 +319,7 @@ def _print_assessments(
     assessments: "list[ToolAssessment]", config_header: str, file: Path, *, applied: bool, as_json: bool
 ) -> None:
     """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
-    from epochfence.cli._lines import Cell, LinePrinter, no_wrap
+    from epochfence.cli._line_printer import Cell, LinePrinter, no_wrap
     from epochfence.mcp_proxy.authoring.check import format_new_tables, format_table_additions
     from epochfence.text.printable import printable
 
@@ -347,7 +347,7 @@ def _print_assessments(
 
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
     """Print the open calls of each config."""
-    from epochfence.cli._lines import Cell, LinePrinter, format_utc_time
+    from epochfence.cli._line_printer import Cell, LinePrinter, format_utc_time
     from epochfence.text.printable import printable
 
     printer = LinePrinter()
@@ -370,7 +370,7 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
 
 
 def _print_probe_step(step: "ProbeStep") -> None:
-    from epochfence.cli._lines import LinePrinter
+    from epochfence.cli._line_printer import LinePrinter
     from epochfence.text.printable import printable
 
     printer = LinePrinter()

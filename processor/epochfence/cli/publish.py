@@ -10,7 +10,7 @@ import typer
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError
-from epochfence.log.choice import find_cluster
+from epochfence.log.discovery import find_cluster
 from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
 from epochfence.operations.publishing.status import DEFAULT_ADDRESS

@@ -13,9 +13,9 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.decision_sentences import explain_decision
+from epochfence.audit.render.messages import explain_decision
 from epochfence.audit.time_ranges import TimeRange
-from epochfence.cli._lines import LinePrinter
+from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import (
     Since,
     Until,

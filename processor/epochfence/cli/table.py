@@ -8,10 +8,9 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.decision_sentences import format_alert
+from epochfence.audit.render.messages import format_alert
 from epochfence.broker import find_log
-from epochfence.call_view.states import parse_state
-from epochfence.cli._lines import (
+from epochfence.cli._line_printer import (
     LinePrinter,
 )
 from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
@@ -24,6 +23,7 @@ from epochfence.operations.table_listing import TableFilter, TableListing
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import load_settings
+from epochfence.stories.states import parse_state
 
 
 def register(app: typer.Typer) -> None:

@@ -24,7 +24,7 @@ from epochfence.operations.acls import (
     parse_principals,
     parse_roles,
 )
-from epochfence.operations.topic_files import (
+from epochfence.operations.topic_definitions import (
     build_topic_definitions,
     format_strimzi_topics,
     format_terraform,

@@ -11,7 +11,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from epochfence.calls.call_log import CallLog, parse_json_object
-from epochfence.calls.rollback.by_an_operator import (
+from epochfence.calls.rollback.operator_rollback import (
     CANNOT_UNDO,
     ESCALATED,
     NO_PROCESS,
@@ -22,7 +22,7 @@ from epochfence.calls.rollback.by_an_operator import (
     UndoStatusLine,
 )
 from epochfence.calls.rollback.reports import format_complete_since
-from epochfence.cli._lines import LinePrinter
+from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify

@@ -7,15 +7,14 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_portable_options, open_live_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, notify, raise_if_pipe_closed, set_write_error_policy
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.watch import AlertDispatcher
-from epochfence.operations.watch_rejections import RejectionWatcher
-from epochfence.operations.watch_webhooks import (
+from epochfence.operations.watch_receivers import (
     AlertSubject,
     CommandReceiver,
     Receiver,
@@ -23,6 +22,7 @@ from epochfence.operations.watch_webhooks import (
     encode_alert_json,
     format_alert_text,
 )
+from epochfence.operations.watch_rejections import RejectionWatcher
 
 _POLL_INTERVAL_S = 0.5
 

@@ -5,7 +5,7 @@ the effect) and `settle` are options that the tool's author sets. The first matc
 
 | the tool | verdict |
 |---|---|
-| returned a coroutine or generator | none yet: it is awaited, or becomes an error. See `returned_work` |
+| returned a coroutine or generator | none yet: it is awaited, or becomes an error. See `lazy_results` |
 | returned a value that does not match `refused` | SUCCESS |
 | raised or returned a match of `no_effect` or `refused` | NO_EFFECT, unless an earlier attempt is in doubt |
 | raised, and `lookup` finds the effect | SUCCESS |

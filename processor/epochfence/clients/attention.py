@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
-from epochfence.call_view import CallView, State, state_after
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.function_runner import call_function
@@ -30,7 +29,9 @@ from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories import Story
+from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command
+from epochfence.stories.states import State, state_after
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff_delays
 

@@ -6,7 +6,7 @@ earlier decision carries, such as the committed payload or the abort reason, are
 - `seq` numbers the decisions of a partition. `call_seq` numbers those of one call, from 1.
 - An *incarnation* distinguishes calls that reuse a call_id after it has expired.
 - A compensation with outcome OK closes an aborted call: its effect was either undone or deliberately *kept*.
-- The *right to start* determines which of several planners runs the tool. See `protocol.conventions.right_to_start`.
+- The *right to start* determines which of several planners runs the tool. See `protocol.conventions.start_election`.
 """
 
 import asyncio
@@ -18,7 +18,6 @@ from itertools import count, takewhile
 from types import TracebackType
 from typing import NamedTuple
 
-from epochfence.call_view import CallView, State
 from epochfence.clients.connections.interface import Connection, LooksBack
 from epochfence.clients.outcomes import (
     Cancelled,
@@ -39,13 +38,15 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
-from epochfence.protocol.conventions.remarks import parse_event_reason
-from epochfence.protocol.conventions.right_to_start import MAX_START_WINDOW_MS as MAX_START_WINDOW_MS
-from epochfence.protocol.conventions.right_to_start import START_CLAIM_CODE, format_start_window
-from epochfence.protocol.conventions.right_to_start import find_winning_event_id as find_winning_event_id
+from epochfence.protocol.conventions.reason_codes import parse_event_reason
+from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS as MAX_START_WINDOW_MS
+from epochfence.protocol.conventions.start_election import START_CLAIM_CODE, format_start_window
+from epochfence.protocol.conventions.start_election import find_winning_event_id as find_winning_event_id
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -386,7 +387,7 @@ def _require_incarnation(decision: Decision) -> int:
 
 
 # ---- the right to start a tool ----------------------------------------------------------------------------------
-# `epochfence.protocol.conventions.right_to_start` has the rule.
+# `epochfence.protocol.conventions.start_election` has the rule.
 
 _MAX_ABANDONED = 100_000
 

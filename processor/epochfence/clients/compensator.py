@@ -29,7 +29,7 @@ from epochfence.clients.function_runner import (
     should_record_messages,
     warn_unknown_outcome,
 )
-from epochfence.clients.journal.grouped import BatchWriter
+from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, SupportsErase
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
@@ -39,7 +39,7 @@ from epochfence.errors import PortableError, UsageError, require_callable, requi
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict

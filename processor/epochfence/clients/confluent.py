@@ -18,15 +18,15 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
 
 from epochfence.errors import LogError
-from epochfence.log.choice import find_cluster
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
+from epochfence.log.discovery import find_cluster
 from epochfence.log.interface import CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import sender_config, user_consumer_config
 from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import connect_and_fetch_metadata
+from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.admission import Parameters, find_fault

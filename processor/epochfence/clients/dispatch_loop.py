@@ -31,8 +31,8 @@ from epochfence.clients.connections.interface import (
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.connections.outage import get_outage_tracker
 from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
+from epochfence.clients.journal.batch_writer import BatchWriter as BatchWriter
 from epochfence.clients.journal.file import JournalError
-from epochfence.clients.journal.grouped import BatchWriter as BatchWriter
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait

@@ -21,13 +21,13 @@ from typing import Any, NamedTuple
 
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
-from epochfence.clients.returned_work import await_fully
+from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import format_log_detail, format_refusal_reason, is_withheld, locate_error
 from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.remarks import ERROR_PREFIX
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.system.bulkhead import Bulkhead, ThreadSlot

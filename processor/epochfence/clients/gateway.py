@@ -20,7 +20,7 @@ from epochfence.clients.compensator import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages
-from epochfence.clients.journal.grouped import BatchWriter
+from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import new_id
@@ -30,7 +30,7 @@ from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason

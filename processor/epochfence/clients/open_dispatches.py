@@ -8,11 +8,11 @@ is already fenced.
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from epochfence.call_view.dispatches import ends_dispatch, get_runnable_dispatch
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action
+from epochfence.stories.dispatches import ends_dispatch, get_runnable_dispatch
 
 MAX_CACHED_BYTES = 64 << 20
 """Memory budget for bodies (arguments and evidence). Beyond it, they are refetched from the log on demand."""

@@ -17,21 +17,21 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from epochfence.call_view.progress import ends_call
-from epochfence.clients.closing_lookup import find_last_transition
+from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
-from epochfence.protocol.conventions.remarks import MAX_DETAIL_CHARS, ReasonCode
+from epochfence.protocol.conventions.reason_codes import MAX_DETAIL_CHARS, ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, state_after
-from epochfence.stories.closings import describe_resolution
+from epochfence.stories.progress import ends_call
+from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.system.asyncio_compat import timeout
 

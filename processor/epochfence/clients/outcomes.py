@@ -10,8 +10,8 @@ aborted, and is ignored in comparisons.
 
 from dataclasses import dataclass, field
 
-from epochfence.call_view.states import State
 from epochfence.clients.token import FenceToken
+from epochfence.stories.states import State
 from epochfence.wire.call_uuid import HasUuid
 
 

@@ -333,7 +333,7 @@ class Planner:
         A tool that overruns its deadline keeps running; its late result is sent, rejected and recorded. If this method
         is cancelled, the call still opens, the tool runs, and the deadline is enforced.
 
-        The same call_id does not run twice (see `protocol.conventions.right_to_start`). If another planner may have
+        The same call_id does not run twice (see `protocol.conventions.start_election`). If another planner may have
         started the tool, even one that has since died, this method waits and requests a fence at the deadline. With
         `idempotent`, it runs the tool again instead.
 

@@ -2,7 +2,7 @@
 
 Several planners may request the same call, but only the one with the *right to start* may run the tool. The right
 belongs to an event: the opening ToolCall if it was decided while its sender was still waiting, and otherwise the first
-state query that claims it. See `protocol.conventions.right_to_start`. If a caller stops waiting, its event ids go to
+state query that claims it. See `protocol.conventions.start_election`. If a caller stops waiting, its event ids go to
 `ABANDONED_START_RIGHTS`, so that the next caller in this process can inherit the right.
 
 A `Permit` represents an open call's current epoch. To *fence* the call is to start a new epoch, which invalidates it.
@@ -39,7 +39,7 @@ from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status

@@ -14,8 +14,8 @@ from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.outcomes import PermitOrOutcome
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import remarks
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions import reason_codes
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.vocabulary import Reason
@@ -56,14 +56,14 @@ def new_id(reason: str = "") -> str:
     """Return a random event_id or execution_id, prefixed with `reason` if there is one.
 
     Decisions echo the id, which is how readers learn the reason. Its first line is a reason code, and the rest is
-    detail for users. See `epochfence.protocol.conventions.remarks`.
+    detail for users. See `epochfence.protocol.conventions.reason_codes`.
     """
     # Five times faster than uuid.uuid4, and each call needs four ids.
     random_part = os.urandom(16).hex()
     if not reason:
         return random_part
     reason_code, _, detail = reason.partition("\n")
-    return remarks.build_event_id(reason_code, random_part, detail)
+    return reason_codes.build_event_id(reason_code, random_part, detail)
 
 
 async def submit_event(

@@ -29,7 +29,7 @@ FORMER_NAMES = {
     "audit.archive": """Ends=SeqRange LastGap=GapDetector known_ends=fetch_expected_seqs
         ClusterArchive=ClusterSource all_partitions=default_extents believed=require_decision
         absent_partitions=format_missing_partitions lacking=describe_missing_data""",
-    "audit.call_rules": "CallRules=CallInvariantChecker Report=FindingCallback",
+    "audit.verification.call_rules": "CallRules=CallInvariantChecker Report=FindingCallback",
     "audit.escalated_calls": """NewDecisions=DecisionTailer tools_without_undo=find_tools_without_undo
         unfinished_calls=read_unfinished_calls""",
     "audit.export_files": "Written=FileStats record_schema=build_record_schema",
@@ -40,7 +40,7 @@ FORMER_NAMES = {
         segment_name=format_segment_name segment_number=parse_segment_number segments_in=list_segments
         with_its_archive=attach_archive""",
     "audit.outcome_counts": "Overview=CallIndex Wanted=OutcomeFilter",
-    "audit.render.decision_sentences": """html=escape_html mermaid=escape_mermaid
+    "audit.render.messages": """html=escape_html mermaid=escape_mermaid
         plain=escape_unprintable shortened=truncate SENTENCES=DECISION_TEMPLATES released=format_dispatch
         sentence=explain_decision advice=suggest_commands alarm=format_alert only_flagged=format_manual_undo_advice
         standing_effects=format_outstanding_effects was_not_final=format_non_final_undo_warning""",
@@ -52,25 +52,25 @@ FORMER_NAMES = {
     "audit.report": "Counts=DecisionCounts WIDTHS_MS=BUCKET_WIDTHS_MS",
     "audit.time_ranges": """bounds_in=fetch_offset_bounds offset_at=fetch_offset_for_time
         when=format_timestamp TIME_FORMS=TIME_FORMATS_HELP duration_words=format_duration""",
-    "audit.unfoldable_calls": "Unverifiable=UnreplayableCalls",
-    "audit.verify": """Answers=InputVerifier begin_proof=create_proof Checkpoints=CheckpointChecker
+    "audit.unreplayable_calls": "Unverifiable=UnreplayableCalls",
+    "audit.verification.verifier": """Answers=InputVerifier begin_proof=create_proof Checkpoints=CheckpointChecker
         Counting=DecisionCounter compare_end=check_export_head end_of_table=check_table_position
         tell_unverified=report_unverified prove_in=verify_in_parallel Progress=ProgressCallback
         prove_into=verify_partitions Repairs=RepairChecker""",
-    "audit.verify_findings": """difference=describe_difference first_difference=find_first_difference
+    "audit.verification.findings": """difference=describe_difference first_difference=find_first_difference
         shown=format_field_value Notes=FindingReporter COUNTED=COUNTER_NAMES NEED_INPUTS=CHECKS_NEEDING_INPUTS
         OF_SENDERS=CLIENT_FAULTS""",
-    "audit.verify_on_disk": "FoldedCalls=ReplayedCalls new_dict=create_mapping",
-    "audit.verify_table": "Report=MismatchCallback has_lost_its_end=is_table_truncated",
-    "audit.verify_undo_order": """UndoCalls=UndoCallCollector early_undos=find_premature_undos
+    "audit.verification.on_disk": "FoldedCalls=ReplayedCalls new_dict=create_mapping",
+    "audit.verification.table": "Report=MismatchCallback has_lost_its_end=is_table_truncated",
+    "audit.verification.undo_order": """UndoCalls=UndoCallCollector early_undos=find_premature_undos
         second_undos=find_duplicate_undos""",
     "audit.what_if": "LIMIT=CAVEAT",
-    "call_view.states": "state_named=parse_state taken_back=state_after_rollback",
+    "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Outcome=RunOutcome",
     "calls.open_calls": "as_target=hash_target target_of=compute_target",
     "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS OVERDUE_AFTER_MS=OVERDUE_GRACE_MS",
     "calls.rollback": "Success=SuccessfulCall",
-    "calls.rollback.by_an_operator": "Line=UndoStatusLine NEEDS_A_PERSON=ESCALATED",
+    "calls.rollback.operator_rollback": "Line=UndoStatusLine NEEDS_A_PERSON=ESCALATED",
     "calls.rollback.reports": "Obstacle=Blocker WhyNotUndone=NotUndoneReason report_of=build_report",
     "calls.rollback.rollbacks": """first_entries=find_first_requests of_conversation=to_listed_call
         rollback_id=new_rollback_id Begun=StoredRollback""",
@@ -79,7 +79,7 @@ FORMER_NAMES = {
     "cli._log_options": """log_options=format_current_options
         log_options_for_any_folder=format_portable_options open_archive=open_log open_cluster=open_live_log
         time_range=parse_time_range""",
-    "cli._print_stories": """fact_lines=render_fields print_stories=print_summaries
+    "cli._print_summaries": """fact_lines=render_fields print_stories=print_summaries
         step_lines=render_suggested_commands""",
     "clients.bodies": "must_be_functions=validate_tool_functions",
     "clients.connections.file": "encoded=encode_record",
@@ -89,7 +89,7 @@ FORMER_NAMES = {
     "clients.function_runner": """FunctionEnd=CapturedResult OfLoop=LoopBoundFunction
         end_of=run_and_capture records_messages=should_record_messages warn_of_outcome=warn_unknown_outcome
         with_message=append_error_detail""",
-    "clients.journal.grouped": "Grouped=BatchWriter",
+    "clients.journal.batch_writer": "Grouped=BatchWriter",
     "clients.open_dispatches": "HELD_MAX_BYTES=MAX_CACHED_BYTES",
     "clients.planner_call": """next_until=wait_for_decision result_of=build_result_event
         timeout_of=build_timeout_event CallRun=CallDriver may_have_unused_right=may_have_unused_start_right
@@ -97,7 +97,7 @@ FORMER_NAMES = {
     "clients.reading.call_watches": "Watches=WatchRegistry",
     "clients.reading.epoch_table": """CallInTable=LocatedCall Standing=StatusKey
         standing_of=to_status_key""",
-    "clients.reading.group_reading": "PositionsOf=OffsetLoader SharedReading=KafkaGroupReader",
+    "clients.reading.group_reader": "PositionsOf=OffsetLoader SharedReading=KafkaGroupReader",
     "clients.reading.listing": "decision_of=decode_committed",
     "clients.round_trip": """answers=is_decision_for ask=submit_event end_tasks=cancel_and_wait
         question=build_state_query""",
@@ -105,7 +105,7 @@ FORMER_NAMES = {
     "clients.tracing": "labels=get_span_labels note=annotate_span",
     "compat.agents.whole_runs": "Execution=FrameworkExecution WholeRuns=LegacyRunMixin",
     "compat.import_paths": "keep_earlier_names=install_legacy_import_hooks",
-    "console.first_page": "Counts=DashboardCounts",
+    "audit.console.dashboard": "Counts=DashboardCounts",
     "demo.naive": "Scene=ScenarioContext",
     "engine.closed_calls_on_disk": "is_late=has_lingering_effect keep=write_to_store",
     "engine.kafka.consumer_errors": "fetch_fault=classify_fetch_error place_of_bug=describe_bug",
@@ -119,7 +119,7 @@ FORMER_NAMES = {
         served=serve_worker_status""",
     "engine.process.temporary_processor": "Processor=TemporaryProcessor topics=temporary_topics",
     "engine.process.worker": "Halts=HaltedPartitions",
-    "engine.recovery_at_start": "Recovered=RecoveryResult",
+    "engine.startup_recovery": "Recovered=RecoveryResult",
     "engine.table_catch_up": "Refold=TableReplayer",
     "errors": "must_be=require_type must_be_function=require_callable",
     "log.committed_decision": "decision_of=decode_committed",
@@ -147,7 +147,7 @@ FORMER_NAMES = {
         waiting_sender_config=low_latency_sender_config""",
     "log.kafka.reader": "raise_unless_passing=raise_unless_transient",
     "log.kafka.schema_writing": "missing_schemas=find_missing_schemas own_schemas=get_bundled_schemas",
-    "log.kafka.topic_facts": "topic_facts=fetch_topic_metadata",
+    "log.kafka.topic_metadata": "topic_facts=fetch_topic_metadata",
     "log.kafka.topic_requirements": """TUNING=TUNING_SETTINGS TopicNeeds=TopicRequirements
         stops_processor=blocks_startup""",
     "log.running_hash": "START=INITIAL_CHAIN",
@@ -172,16 +172,16 @@ FORMER_NAMES = {
     "mcp_proxy.fence.accounts": "account_of=identify_account",
     "mcp_proxy.fence.bodies": """Bodies=BodyStore REMEMBER_S=UNREFERENCED_RETENTION_S
         as_canonical=try_encode_canonical""",
-    "mcp_proxy.fence.core_terms": "target_of=compute_target undo_target=compute_undo_target",
-    "mcp_proxy.fence.earlier_tasks": """EarlierTask=RecoveredTask earlier_task=recover_task
+    "mcp_proxy.fence.runtime_mapping": "target_of=compute_target undo_target=compute_undo_target",
+    "mcp_proxy.fence.task_recovery": """EarlierTask=RecoveredTask earlier_task=recover_task
         enter_task=record_task""",
     "mcp_proxy.fence.model_messages": """EXCERPT_CHARACTERS=MAX_EXCERPT_CHARS
         not_recorded=format_undecided nothing_done=format_not_started perhaps_by_another=format_not_started_with_key
         refusal=encode_error_response result_line=encode_result_response error_result=build_error_result
         forgotten=format_expired perhaps_another_account=format_ambiguous_account""",
-    "mcp_proxy.fence.owed_calls": """Owed=OutstandingCall ReleasedNotes=LegacyCallJournal
+    "mcp_proxy.fence.outstanding_calls": """Owed=OutstandingCall ReleasedNotes=LegacyCallJournal
         owed_in=read_outstanding_calls""",
-    "mcp_proxy.fence.server_wording": "with_another_name=randomize_identifier",
+    "mcp_proxy.fence.not_found_patterns": "with_another_name=randomize_identifier",
     "mcp_proxy.fence.undo_plan": """Values=CallValues failure_of_undo=get_undo_error
         may_be_a_notice=may_restore_not_found_text old_state=fetch_old_state read_values=parse_before_response
         reading_after_undo=build_verification_request says_nothing_is_there=looks_like_not_found undo_for=select_undo
@@ -195,10 +195,10 @@ FORMER_NAMES = {
     "mcp_proxy.status": "OpenCall=OpenCallStatus statuses=fetch_statuses",
     "mcp_proxy.transport.listen": """HttpClients=ListenerApp PATH=MCP_PATH
         open_link=open_daemon_connection""",
-    "mcp_proxy.transport.listen_link": """Challenge=ChallengeRewriter Connect=DaemonConnector
+    "mcp_proxy.transport.listen_connection": """Challenge=ChallengeRewriter Connect=DaemonConnector
         Link=DaemonConnection User=HttpUser event_of=encode_sse_event open_link=open_daemon_connection
         refusal=error_response servers_refusal=to_upstream_http_error""",
-    "mcp_proxy.transport.listen_requests": """IDLE_S=IDLE_TIMEOUT_S LINKS=MAX_CONNECTIONS
+    "mcp_proxy.transport.listen_sessionless": """IDLE_S=IDLE_TIMEOUT_S LINKS=MAX_CONNECTIONS
         PING_S=PING_INTERVAL_S""",
     "mcp_proxy.transport.listen_sessions": """IDLE_S=IDLE_TIMEOUT_S LEFT_S=DISCONNECTED_TIMEOUT_S
         SESSIONS=MAX_SESSIONS Sessions=HttpSessionManager""",
@@ -225,27 +225,27 @@ FORMER_NAMES = {
     "operations.consumer_group_lag": """Offsets=InputOffsets describe_group=fetch_group_description
         examine_deleted=check_deleted_inputs examine_lag=check_lag examine_members=check_members
         offsets_of=fetch_input_offsets slot_of=get_member_name InputPlace=InputPartition""",
-    "operations.doctor_cluster_health": """call_places=list_call_partitions
+    "operations.diagnostics.cluster_health": """call_places=list_call_partitions
         examine_cluster=check_cluster input_places=list_input_partitions refuse_missing_rights=require_acls""",
-    "operations.doctor_cluster_requirements": """examine_needs=check_requirements
+    "operations.diagnostics.cluster_requirements": """examine_needs=check_requirements
         examine_quotas=check_quotas examine_requests=check_api_versions""",
-    "operations.doctor_findings": "Examination=DoctorReport",
-    "operations.doctor_open_transactions": """TransactionWitness=TransactionInspector
+    "operations.diagnostics.findings": "Examination=DoctorReport",
+    "operations.diagnostics.open_transactions": """TransactionWitness=TransactionInspector
         examine_held_back=check_stable_offsets examine_transactions=check_transactions
         open_transactions=fetch_open_transactions security_of=translate_security_config""",
-    "operations.doctor_waiting_calls": """WAITING_S=UNDO_OVERDUE_S
+    "operations.diagnostics.waiting_calls": """WAITING_S=UNDO_OVERDUE_S
         examine_waiting_calls=check_waiting_calls""",
     "operations.repair": "Repairer=ClusterRepairer SLOT=REPAIR_SLOT",
     "operations.watch": "Alarms=AlertDispatcher",
-    "operations.watch_webhooks": """Command=CommandReceiver RECEIVER_S=RECEIVER_TIMEOUT_S
+    "operations.watch_receivers": """Command=CommandReceiver RECEIVER_S=RECEIVER_TIMEOUT_S
         Webhook=WebhookReceiver alarm_json=encode_alert_json alarm_text=format_alert_text alarm_type=get_alert_type""",
     "protocol.conventions.relations": """ORDER=ORDER_LABEL OWN_LABELS=RESERVED_LABELS
         block_of=get_block_kind conversation_of=get_conversation order_of=parse_undo_order outer_of=get_parent_id
         undo_id=to_undo_id undone_by=get_undo_target""",
-    "protocol.conventions.remarks": """DETAIL_CHARACTERS=MAX_DETAIL_CHARS Remark=EventReason
+    "protocol.conventions.reason_codes": """DETAIL_CHARACTERS=MAX_DETAIL_CHARS Remark=EventReason
         bounded=sanitize_detail event_id=build_event_id remark_of=parse_event_reason""",
     "replay.sealed_runs": "logged_decision=decode_logged_decision",
-    "replay.walk": "Answered=InputMatch Inputs=InputCursors unknown_schema=describe_unknown_schema",
+    "replay.input_matching": "Answered=InputMatch Inputs=InputCursors unknown_schema=describe_unknown_schema",
     "simulation.exploration_report": """ALWAYS=SAFETY_PROPERTIES NEED_HOSTILE=HOSTILE_ONLY_ROWS
         WITH_HOSTILE=UNCONDITIONAL_PROPERTY_COUNT diagram=render_diagram is_good=has_passed report=format_report
         trace_lines=to_trace_lines""",

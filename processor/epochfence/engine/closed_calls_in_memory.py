@@ -20,8 +20,8 @@ from epochfence.engine.table_writing import ChangedCall, KeyValueRow, to_changed
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
+from epochfence.wire.bundled_codecs import get_decoder
 from epochfence.wire.codec import FRAME_BYTES, get_frame
-from epochfence.wire.own_codecs import get_decoder
 from epochfence.wire.varint import read_long
 
 _NO_SLOT: Final = 0

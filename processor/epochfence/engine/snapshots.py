@@ -43,7 +43,7 @@ class PartialEntry(NamedTuple):
 
 
 EntriesByIncarnation = dict[int, SnapshotEntry]
-StartRestore = Callable[[list[PartialEntry], int], "Future[Restored]"]
+StartRestore = Callable[[list[PartialEntry], int], "Future[EntriesByIncarnation]"]
 """Starts `read_entries` in the background for the given calls, up to the given seq."""
 
 

@@ -18,8 +18,8 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
+from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.replay.walk import FoldInput, InputCursors, InputMatcher, InputStatus
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
 _IGNORED_FIELDS: Final = ("decided_at_ms", "checkpoint")

@@ -15,8 +15,8 @@ from epochfence.log.interface import TABLE_MAX_LAG
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
+from epochfence.wire.bundled_codecs import get_encoder
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, get_frame
-from epochfence.wire.own_codecs import get_encoder
 
 _BASE_MAX_LAG: Final = 2_000
 """The lag limit, in decisions, while transactions are small. A large flush would delay readers."""

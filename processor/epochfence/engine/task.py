@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import ClosedStore
 from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS, DecisionCountKey, FusedPath
@@ -46,6 +45,7 @@ from epochfence.protocol.seal import SealHead
 from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import RejectionKind, classify_rejection, count_rejections, is_sender_fault
+from epochfence.stories.repeated_undos import RepeatedUndoDetector
 from epochfence.wire.codec import (
     DecisionEncoder,
     EventDecoder,

@@ -13,7 +13,7 @@ from itertools import count
 
 from epochfence.log.interface import PartitionHistory, TopicFacts
 from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
 from epochfence.protocol.ledgers import LEDGER_PREFIX, LedgerResponse, is_ledger_key, to_table_key

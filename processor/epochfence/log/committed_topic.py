@@ -49,7 +49,7 @@ def open_topic(
     stop: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda line: None,
 ) -> CommittedTopic:
-    """Open a topic by its unprefixed name, at an address from `epochfence.log.choice.find_log`.
+    """Open a topic by its unprefixed name, at an address from `epochfence.log.discovery.find_log`.
 
     Reads poll `stop` at least every 100 ms and end when it returns True. `notify` receives a user-facing message when a
     read has to wait. Raises UsageError if the topic is missing, and ClusterError if no broker responds.

@@ -11,7 +11,7 @@ import os
 import re
 from pathlib import Path
 
-from epochfence.system.inheritance import read_process_attributes
+from epochfence.system.inherited_state import read_process_attributes
 from epochfence.text.input import CONFIG_VARIABLE
 
 MASK = "**********"

@@ -25,14 +25,14 @@ from epochfence.mcp_proxy.authoring.observed import record_observation
 from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import identify_account
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessionPool
-from epochfence.mcp_proxy.old_servers import LingeringServers
+from epochfence.mcp_proxy.lingering_servers import LingeringServers
 from epochfence.mcp_proxy.pipe import END_MARKER
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, read_lines
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, create_server, with_user
 from epochfence.mcp_proxy.transport.session import PassThrough, Session, TrackedTask
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.inheritance import MAX_INHERITED_FDS
+from epochfence.system.inherited_state import MAX_INHERITED_FDS
 from epochfence.system.locks import try_lock, unlock
 from epochfence.system.process_groups import stop_orphaned_group
 from epochfence.system.tasks import RunningTasks

@@ -23,7 +23,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import client_environment
 from epochfence.mcp_proxy.state_directory import DaemonFiles, DaemonInfo, get_daemon_files
 from epochfence.system.detached import start_module
-from epochfence.system.inheritance import list_inherited_fds, read_inherited_environment
+from epochfence.system.inherited_state import list_inherited_fds, read_inherited_environment
 from epochfence.system.locks import wait_for_lock
 
 END_MARKER = b"\0"

@@ -14,7 +14,7 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files, iter_daemon_files
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

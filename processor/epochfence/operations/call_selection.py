@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
 from epochfence.operations.call_names import CallNameMatcher

@@ -14,8 +14,8 @@ from epochfence.errors import UsageError
 from epochfence.log.file.database import LogFile, translate_file_errors
 from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.history import FileSchemaLookup
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.wire.codec import OutputDecoder
 
 _PACKS_PER_TRANSACTION = 32

@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberD
 
 from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait_for_response
 from epochfence.log.kafka.group_requests import describe_group, fetch_committed_offsets
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 
 InputPartition = tuple[str, int]
 """(topic, partition)."""

@@ -21,7 +21,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import parse_group_position, split_table_rewrite
-from epochfence.engine.recovery_at_start import GapError, Recovery, RecoveryResult, TableRewrite
+from epochfence.engine.startup_recovery import GapError, Recovery, RecoveryResult, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
@@ -37,9 +37,9 @@ from epochfence.log.kafka.options import (
 )
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.operations.consumer_group_lag import fetch_group_description, get_member_name
-from epochfence.operations.doctor_cluster_health import require_acls
+from epochfence.operations.diagnostics.cluster_health import require_acls
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms

@@ -10,8 +10,8 @@ from epochfence.engine.file.table import parse_table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
+from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import fetch_processor_pid
 from epochfence.operations.repair import RepairPlan, RepairPlanner, select_partitions
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequen
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.call_view import State, state_after
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_request_fulfilled
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
@@ -20,7 +19,8 @@ from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome, Verdict
-from epochfence.stories.closings import describe_resolution
+from epochfence.stories.resolutions import describe_resolution
+from epochfence.stories.states import State, state_after
 
 _MAX_TOOLS_SHOWN = 8
 _CLOSE_BATCH_SIZE = 100

@@ -6,12 +6,12 @@ A successful call is rolled back by a separate *undo call*, so its displayed out
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from epochfence.call_view.states import State, state_after_rollback, state_of_record
 from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
+from epochfence.stories.states import State, state_after_rollback, state_of_record
 
 UndoStates = Mapping[str, State]
 """The state of each undo call, keyed by the undo's own call id."""

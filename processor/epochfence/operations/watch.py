@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
+from epochfence.operations.watch_receivers import AlertSubject, NotTakenError, Receiver
 from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatcher
-from epochfence.operations.watch_webhooks import AlertSubject, NotTakenError, Receiver
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories import Story
 from epochfence.system.backoff import backoff_delay

@@ -4,7 +4,7 @@ In version 1 of Kafka's transaction protocol, a delayed EndTxn ends whichever tr
 can expose half of one. So a decision is valid only once a following checkpoint *seals* it, and is otherwise *void*.
 
 `ModelCluster` models the brokers. `ModelSlot` models a processor that owns two partitions, each with a decision log and
-a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_orders.py injects
+a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_scenarios.py injects
 the faults.
 
 Inputs are integers from 1, and belong to the call `input % CALL_COUNT`. A call's state is a hash of its decisions.

@@ -9,7 +9,7 @@ A `Story` is the summary of one call, for example: "book timed out after 5 s and
 - `bodies`: decodes arguments and results.
 """
 
-from epochfence.call_view import State, state_after, state_of_record
+from epochfence.stories.states import State, state_after, state_of_record
 from epochfence.stories.story import Story
 
 __all__ = ["State", "Story", "state_after", "state_of_record"]

@@ -4,11 +4,11 @@ An operator who finds no match will conclude that the call had no effect, so a U
 received it. It is derived from the idempotency key and reveals nothing beyond that key.
 """
 
-from epochfence.call_view import CallView
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kind, is_undo
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import is_proxied
+from epochfence.stories.call_view import CallView
 from epochfence.stories.sentences import short_tool_name
 from epochfence.wire.call_uuid import derive_call_uuid
 

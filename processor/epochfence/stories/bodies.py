@@ -8,7 +8,7 @@ import base64
 import json
 from typing import Any
 
-from epochfence.call_view import CallView
+from epochfence.stories.call_view import CallView
 
 _FENCE_METADATA_KEYS = frozenset({"@types", "@unlogged", "@object", "@asked"})
 _PROXY_ENVELOPE_KEYS = frozenset({"arguments", "by", "request"})

@@ -7,7 +7,7 @@ such as `undo-failed-RuntimeError.5d41c0`, appends a digest of the message to se
 import re
 from hashlib import sha256
 
-from epochfence.call_view import CallView
+from epochfence.stories.call_view import CallView
 from epochfence.stories.sentences import format_group_reason
 
 _ERROR_CLASS = re.compile(r"([A-Z][A-Za-z]{0,50}[a-z]|[A-Za-z_]\w{0,50}(?:Error|Exception))(?:$|[:, ])", re.ASCII)

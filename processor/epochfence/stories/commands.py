@@ -6,7 +6,8 @@ Call ids and tool names are untrusted, so they are quoted to make each command s
 import shlex
 from typing import NamedTuple
 
-from epochfence.call_view import CallView, State
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State
 
 
 class SuggestedCommand(NamedTuple):

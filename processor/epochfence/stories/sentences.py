@@ -12,8 +12,6 @@ transaction or rollback, which only groups other calls.
 import re
 from collections.abc import Mapping
 
-from epochfence.call_view import CallView, State
-from epochfence.protocol.conventions.closings import Closer
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.relations import (
     RESERVED_LABELS,
@@ -23,11 +21,14 @@ from epochfence.protocol.conventions.relations import (
     get_block_kind,
     is_undo,
 )
+from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import get_call_arguments
+from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command as format_command
 from epochfence.stories.commands import shell_quote as shell_quote
 from epochfence.stories.commands import suggest_commands
+from epochfence.stories.states import State
 from epochfence.text.printable import printable
 
 _IDENTIFIER_NAME = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)|.*[a-z]Id")

@@ -7,10 +7,10 @@ It extends `CallView`, the state derived from the call's decisions, with text an
 from hashlib import sha256
 from typing import Any
 
-from epochfence.call_view import CallView
 from epochfence.stories import sentences
 from epochfence.stories.backend_uuid import get_backend_uuid
 from epochfence.stories.bodies import get_call_arguments, get_call_result
+from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import first_command
 
 

@@ -14,7 +14,7 @@ from typing import Any, cast
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls import RunningCall
-from epochfence.clients.returned_work import await_fully
+from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
 
 

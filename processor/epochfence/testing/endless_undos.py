@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from typing import Any
 
-from epochfence.protocol.conventions.remarks import ERROR_PREFIX, parse_event_reason
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX, parse_event_reason
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.testing.virtual_time import NothingWillComeError, VirtualTimeLoop

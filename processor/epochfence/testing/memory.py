@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from epochfence.audit.archive import default_extents
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Proof
+from epochfence.audit.verification.findings import Proof
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, OwnerLoop
 from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry

@@ -19,7 +19,7 @@ from epochfence.agents.scope.call_sites import this_call
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
-from epochfence.clients.returned_work import await_fully
+from epochfence.clients.lazy_results import await_fully
 from epochfence.errors import UsageError, require_type
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status

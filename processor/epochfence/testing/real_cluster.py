@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 from epochfence.audit.archive import ClusterSource
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Proof
+from epochfence.audit.verification.findings import Proof
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
 from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics

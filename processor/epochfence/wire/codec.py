@@ -20,17 +20,17 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.wire.compiler import Encoder
-from epochfence.wire.data_files import read_schema_text, versioned_schema_name
-from epochfence.wire.errors import DecodeError
-from epochfence.wire.fingerprint import fingerprint
-from epochfence.wire.own_codecs import (
+from epochfence.wire.bundled_codecs import (
     checkpoint_encoders,
     get_decoder,
     get_encoder,
     shapes_by_version,
     versions_by_fingerprint,
 )
+from epochfence.wire.compiler import Encoder
+from epochfence.wire.data_files import read_schema_text, versioned_schema_name
+from epochfence.wire.errors import DecodeError
+from epochfence.wire.fingerprint import fingerprint
 from epochfence.wire.resolve import SchemaResolver
 from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS, load_schema
 from epochfence.wire.varint import read_long, write_long

@@ -28,7 +28,7 @@ from epochfence.wire.shapes import (
     get_record_class,
     parse_record,
 )
-from epochfence.wire.walker import MAX_DEPTH, validate_value
+from epochfence.wire.validator import MAX_DEPTH, validate_value
 
 MAX_SCHEMA_CHARACTERS = 1_000_000
 # The keys that affect decoding. This drops docs, fastavro's "already parsed" markers, and logical types, for which

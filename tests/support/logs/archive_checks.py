@@ -2,7 +2,7 @@
 
 from epochfence.audit import open_cluster
 from epochfence.audit.erasure import NOT_RECOMPUTED
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.settings import load_settings
 
 

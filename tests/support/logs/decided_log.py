@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epochfence.engine.recovery_at_start import Recovery, RecoveryResult
+from epochfence.engine.startup_recovery import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.running_hash import RunningChain

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from epochfence.clients.call_state import new_opening_id
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason, format_kept_reason
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import FINISH_LABEL, to_undo_id
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, NAMES, MemoryArchive

@@ -10,7 +10,7 @@ from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider
 from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import EventToAppend
-from epochfence.operations.archive_file import FileArchiver
+from epochfence.operations.archiving.file import FileArchiver
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.events import Result, ToolCall

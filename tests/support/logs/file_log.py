@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.audit.archive import FileSource
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Proof
+from epochfence.audit.verification.findings import Proof
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.file.paths import to_file_address
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from epochfence.audit.archive import Archive, Extent, default_extents
 from epochfence.clients.round_trip import build_state_query
-from epochfence.engine.recovery_at_start import Recovery
+from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.table_writing import encode_table_rows
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import OffsetSpec
 
-from epochfence.log.kafka import admin_requests, reader, topic_facts
+from epochfence.log.kafka import admin_requests, reader, topic_metadata
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.operations.publishing import (
     decision_publisher,
@@ -92,7 +92,7 @@ class PublisherCluster:
 
     def _install(self, monkeypatch):
         clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep)
-        for module in (publisher, decision_publisher, gapless_writer, topic_facts, admin_requests):
+        for module in (publisher, decision_publisher, gapless_writer, topic_metadata, admin_requests):
             monkeypatch.setattr(module, "time", clock)
         for module in (publisher, decision_publisher):
             monkeypatch.setattr(module, "open_admin", partial(Admin, self))
@@ -105,7 +105,7 @@ class PublisherCluster:
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
         monkeypatch.setattr(publisher, "EventProducer", partial(_Producer, self))
         monkeypatch.setattr(target, "Registry", partial(_Registry, self))
-        monkeypatch.setattr(topic_facts, "PartitionCountResolver", self._pinned_count)
+        monkeypatch.setattr(topic_metadata, "PartitionCountResolver", self._pinned_count)
         monkeypatch.setattr(publisher, "ensure_outcomes_topic", lambda *_: self._provide(OUTCOMES))
         monkeypatch.setattr(decision_topics, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))
         monkeypatch.setattr(publisher, "serve_status", self._serving)
@@ -115,7 +115,7 @@ class PublisherCluster:
         self.now_s += seconds
 
     def _pinned_count(self, admin, config, decisions):
-        topic_id = topic_facts.NO_TOPIC_ID if self.began_without_ids else decisions.topic_id
+        topic_id = topic_metadata.NO_TOPIC_ID if self.began_without_ids else decisions.topic_id
         checkpoint = SimpleNamespace(topic_ids=lambda name: {name: topic_id})
         return SimpleNamespace(is_new_log=False, checkpoint=checkpoint, resolve=min)
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.call_view.states import state_of_record
 from epochfence.calls import Calls, Identity, Request, Tool
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
+from epochfence.stories.states import state_of_record
 from epochfence.system.abandoned_tasks import abandon
 from epochfence.testing import MemoryCluster, run
 

@@ -1,7 +1,7 @@
 """Calls that several conversations share, for the tests of their rollbacks."""
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
 
 
 def by_row(args):

@@ -6,9 +6,9 @@ from collections import defaultdict
 from contextlib import AsyncExitStack, suppress
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
-from epochfence.call_view.states import state_of_record
 from epochfence.clients import Planner
 from epochfence.protocol.admission import Parameters
+from epochfence.stories.states import state_of_record
 from epochfence.testing import MemoryCluster, run
 
 

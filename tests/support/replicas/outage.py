@@ -19,15 +19,15 @@ from typing import NamedTuple
 import structlog
 
 from epochfence.agents import Fence, NotDone, fenced
-from epochfence.call_view import CallView, State
-from epochfence.call_view.states import state_of_record
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients import MemoryJournal
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.closings import Closer
+from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State, state_of_record
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine
 from tests.support.simulation import isolated_runner

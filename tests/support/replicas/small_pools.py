@@ -5,7 +5,7 @@ from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from unittest import mock
 
-from epochfence.agents import fenced_call, undo_and_lookup
+from epochfence.agents import fenced_call, runtime_tools
 from epochfence.calls.request import Services
 from epochfence.calls.undoing import compensation
 from epochfence.clients.undo_slots import UndoSlots
@@ -38,10 +38,10 @@ def _queued(real, queue_of):
 
 @contextmanager
 def _undo_waits_last():
-    queued = _queued(undo_and_lookup.call_function, lambda function, _: function)
+    queued = _queued(runtime_tools.call_function, lambda function, _: function)
     with (
         mock.patch.object(UndoSlots, "acquire", return_value=nullcontext()),
-        mock.patch.object(undo_and_lookup, "call_function", queued),
+        mock.patch.object(runtime_tools, "call_function", queued),
     ):
         yield
 

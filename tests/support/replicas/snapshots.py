@@ -2,14 +2,15 @@
 
 from dataclasses import fields
 
-from epochfence.call_view import CallView, State
-from epochfence.call_view.progress import CallProgress
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.open_dispatches import OpenDispatches
 from epochfence.log.interface import RecordWithSnapshot
 from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
+from epochfence.stories.call_view import CallView
+from epochfence.stories.progress import CallProgress
+from epochfence.stories.states import State
 from epochfence.wire.snapshots import decode_snapshot
 
 _FACTS = [field.name for field in fields(CallProgress) if field.name != "failures"]

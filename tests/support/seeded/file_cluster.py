@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 from epochfence.audit.archive import FileSource
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Proof
+from epochfence.audit.verification.findings import Proof
+from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.interface import Appended
 from epochfence.engine.file import decider, partition
 from epochfence.engine.file.decider import Decider

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.assignment import GroupPosition, split_table_rewrite
-from epochfence.engine.recovery_at_start import Recovery, TableRewrite
+from epochfence.engine.startup_recovery import Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout, has_open_epoch

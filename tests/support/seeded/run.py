@@ -14,7 +14,7 @@ from unittest import mock
 
 import structlog
 
-from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.verification.findings import FindingKind
 from epochfence.clients import dispatch_loop
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.gateway import ToolGateway

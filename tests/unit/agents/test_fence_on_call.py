@@ -12,9 +12,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.audit import make_report, read_timeline
 from epochfence.audit.outcome_counts import OutcomeFilter
-from epochfence.audit.render.decision_sentences import suggest_commands
+from epochfence.audit.render.messages import suggest_commands
 from epochfence.audit.search import find_calls
-from epochfence.audit.stories import read_conversation
+from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients.operator import Operator
 from epochfence.stories import State

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from epochfence.agents.adapter import turn_of
+from epochfence.agents.history import text_turns as turns
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.compat.agents import text_turns as turns
 
 USER, MODEL = MessageKind.USER, MessageKind.MODEL
 CRASHES = ("before the call", "before the receipt", "before the store")

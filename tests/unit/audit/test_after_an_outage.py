@@ -6,14 +6,14 @@ from functools import partial
 import pytest
 from pydantic import TypeAdapter
 
-from epochfence.audit.render.decision_sentences import explain_decision, format_alert
+from epochfence.audit.console.groups import merge_other_problems
+from epochfence.audit.render.messages import explain_decision, format_alert
 from epochfence.audit.report import make_report
 from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange, format_timestamp
 from epochfence.cli.decisions import format_decision_warnings
-from epochfence.console.groups import merge_other_problems
 from epochfence.operations.resolving import describe_conflict
-from epochfence.protocol.conventions.remarks import ReasonCode, build_event_id
+from epochfence.protocol.conventions.reason_codes import ReasonCode, build_event_id
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories import Story
 from tests.support.logs.builders import call, compensation, result, timeout

@@ -9,7 +9,7 @@ from epochfence.audit import make_report, outcome_counts, read_timeline, search
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.search import find_calls
-from epochfence.audit.stories import read_conversation, read_summaries
+from epochfence.audit.summaries import read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers

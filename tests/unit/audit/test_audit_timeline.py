@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from epochfence.audit.render.decision_sentences import DECISION_TEMPLATES, explain_decision
 from epochfence.audit.render.mermaid import render_mermaid
+from epochfence.audit.render.messages import DECISION_TEMPLATES, explain_decision
 from epochfence.audit.render.timeline import page
 from epochfence.audit.timeline import Timeline, read_timeline, read_timelines
 from epochfence.log.interface import LogRecord

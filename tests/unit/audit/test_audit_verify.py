@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.unfoldable_calls import UnreplayableCalls
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.unreplayable_calls import UnreplayableCalls
+from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import TABLE_MAX_LAG, LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Dispatch
@@ -523,7 +523,8 @@ def test_calls_that_cannot_be_folded_are_forgotten_as_the_processor_does(
 ) -> None:
     used: list[UnreplayableCalls] = []
     monkeypatch.setattr(
-        "epochfence.audit.verify.UnreplayableCalls", lambda _: used.append(UnreplayableCalls()) or used[-1]
+        "epochfence.audit.verification.verifier.UnreplayableCalls",
+        lambda _: used.append(UnreplayableCalls()) or used[-1],
     )
     archive = MemoryArchive(Parameters(retention_ms=retention_ms))
     _lives(archive)

@@ -9,7 +9,7 @@ from epochfence.audit import make_report, outcome_counts, read_timeline
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render.timeline import page
 from epochfence.audit.search import find_calls
-from epochfence.audit.stories import read_summaries
+from epochfence.audit.summaries import read_summaries
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.stories import State
 from tests.support.logs.doubts import staged

@@ -11,9 +11,9 @@ from dataclasses import asdict, replace
 import fastavro
 import pytest
 
-from epochfence.audit.call_rules import CallInvariantChecker
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
+from epochfence.audit.verification.call_rules import CallInvariantChecker
+from epochfence.audit.verification.findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
+from epochfence.audit.verification.verifier import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision, build_stateless_rejection
 from epochfence.protocol.events import ToolCall
@@ -256,7 +256,7 @@ def test_the_proof_forgets_the_calls_that_the_processor_forgets(monkeypatch: pyt
             super().__init__(on_disk)
             used.append(self)
 
-    monkeypatch.setattr("epochfence.audit.verify.CallInvariantChecker", Watched)
+    monkeypatch.setattr("epochfence.audit.verification.verifier.CallInvariantChecker", Watched)
     archive = MemoryArchive(Parameters(retention_ms=100))
     for number in range(100):
         archive.say(_now(archive, str(number)))

@@ -11,9 +11,9 @@ from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
 from epochfence.operations.watch import AlertDispatcher
+from epochfence.operations.watch_receivers import encode_alert_json
 from epochfence.operations.watch_rejections import RejectionWatcher
-from epochfence.operations.watch_webhooks import encode_alert_json
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories import Story
 from epochfence.stories.rejections import MAX_KINDS, RejectionKind

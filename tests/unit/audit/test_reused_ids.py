@@ -10,7 +10,7 @@ import pytest
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.audit.outcome_counts import CallIndex
 from epochfence.audit.search import find_calls
-from epochfence.audit.stories import fetch_input_events, read_conversation, read_summaries
+from epochfence.audit.summaries import fetch_input_events, read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.conventions.relations import to_undo_id

@@ -2,9 +2,9 @@
 
 import pytest
 
-from epochfence.audit.verify import prove, verify_partitions
-from epochfence.audit.verify_findings import FindingKind, Proof
-from epochfence.cli._audit_verify import report_proof
+from epochfence.audit.verification.findings import FindingKind, Proof
+from epochfence.audit.verification.verifier import prove, verify_partitions
+from epochfence.cli.audit_commands.verify import report_proof
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.relations import ORDER_LABEL

@@ -4,9 +4,10 @@ import random
 
 import pytest
 
-from epochfence.call_view import CallView, State, state_after
-from epochfence.call_view.dispatches import ends_dispatch, get_runnable_dispatch, waits_for_compensator
 from epochfence.protocol.vocabulary import Action, Cause, Orphans, Outcome, Status
+from epochfence.stories.call_view import CallView
+from epochfence.stories.dispatches import ends_dispatch, get_runnable_dispatch, waits_for_compensator
+from epochfence.stories.states import State, state_after
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 

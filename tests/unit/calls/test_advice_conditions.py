@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.advice.facts import load_request_inputs
+from epochfence.calls.advice.inputs import load_request_inputs
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary, choose_advice
 from epochfence.calls.advice.texts import describe_advice, describe_failure, describe_rollback
 from epochfence.calls.repetition_rules import TAKEN_BACK

@@ -4,7 +4,7 @@ from functools import partial
 
 from epochfence.calls.alert_deduplication import fingerprint_callback
 from epochfence.clients.attention import with_all_clear
-from epochfence.operations.watch_webhooks import CommandReceiver
+from epochfence.operations.watch_receivers import CommandReceiver
 
 
 def receivers():

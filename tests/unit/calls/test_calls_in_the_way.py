@@ -10,7 +10,7 @@ from epochfence.calls import BusyError, PersonNeeded
 from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.resource_queue import TicketsAhead
 from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
-from epochfence.protocol.conventions.fleet import QueueJoined, QueueLeft, queue_ledger
+from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft, queue_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,

@@ -9,10 +9,10 @@ import pytest
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.calls.alert_deduplication import AlertAction, choose_alert_action
 from epochfence.calls.call_log import CallLog, LedgerRecord
-from epochfence.calls.rollback.by_an_operator import CANNOT_UNDO, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import CANNOT_UNDO, OperatorRollback
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
-from epochfence.protocol.conventions import fleet
+from epochfence.protocol.conventions import replica_coordination
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Verdict
 from epochfence.stories.story import Story
@@ -193,16 +193,18 @@ def test_an_alert_that_fails_or_is_slow_is_sent_once():
 @pytest.mark.parametrize(
     ("newest", "began_ms", "step"),
     [
-        (fleet.AlertDelivery(9, is_sent=True), 0, AlertAction.SKIP),
-        (fleet.AlertDelivery(3, is_sent=True), 0, AlertAction.SEND),
-        (fleet.AlertDelivery(5, is_sent=True), 150, AlertAction.SEND),
-        (fleet.AlertDelivery(5, lease_ms=101), 0, AlertAction.WAIT),
-        (fleet.AlertDelivery(5, lease_ms=100), 0, AlertAction.SEND),
+        (replica_coordination.AlertDelivery(9, is_sent=True), 0, AlertAction.SKIP),
+        (replica_coordination.AlertDelivery(3, is_sent=True), 0, AlertAction.SEND),
+        (replica_coordination.AlertDelivery(5, is_sent=True), 150, AlertAction.SEND),
+        (replica_coordination.AlertDelivery(5, lease_ms=101), 0, AlertAction.WAIT),
+        (replica_coordination.AlertDelivery(5, lease_ms=100), 0, AlertAction.SEND),
     ],
     ids=["its all-clear is sent", "an earlier alert", "a new replica", "another is sending", "the sender has died"],
 )
 def test_which_replica_sends_an_alert(newest, began_ms, step):
-    assert choose_alert_action(fleet.AlertDelivery(5), LedgerRecord(1, 100, newest), began_ms, 200) is step
+    assert (
+        choose_alert_action(replica_coordination.AlertDelivery(5), LedgerRecord(1, 100, newest), began_ms, 200) is step
+    )
 
 
 def test_snapshots_keep_the_backoff_of_an_undo_that_fails_for_an_hour():
@@ -252,8 +254,8 @@ def test_the_tickets_of_dead_replicas_delay_one_call_by_a_bounded_time():
             for number in range(100):
                 await (
                     CallLog(connection, "dead", 1_000)
-                    .ledger(fleet.queue_ledger(name))
-                    .append(fleet.QueueJoined("x", str(number)))
+                    .ledger(replica_coordination.queue_ledger(name))
+                    .append(replica_coordination.QueueJoined("x", str(number)))
                 )
             await asyncio.gather(*(call(opened[item % 2], item) for item in range(6)))
             return now()

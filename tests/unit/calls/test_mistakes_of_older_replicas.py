@@ -7,7 +7,7 @@ import pytest
 
 from epochfence.calls.call_log import CallLog
 from epochfence.clients import CallConflictError, Compensator, MemoryJournal, Planner
-from epochfence.compat.calls.older_replicas import _REPORT_WINDOW_MS
+from epochfence.compat.calls.legacy_replicas import _REPORT_WINDOW_MS
 from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.protocol.conventions.ledgers import CallRef
 from tests.support.logs.post_office import HANGS, PostOffice, answer_lost

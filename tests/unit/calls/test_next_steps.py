@@ -7,7 +7,7 @@ from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure
 from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
 from epochfence.clients.attempt_verdict import AttemptVerdict
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 PLAIN = FinishOptions(is_idempotent=False, has_lookup=False, has_undo=False, settle_ms=5)
 IDEMPOTENT = PLAIN._replace(is_idempotent=True)

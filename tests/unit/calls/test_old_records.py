@@ -7,8 +7,8 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.rollback import NotUndoneReason
-from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.scripted_calls import (

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import execution
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.errors import LogError
 from epochfence.testing.memory import MemoryConnection

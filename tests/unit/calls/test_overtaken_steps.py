@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from epochfence.calls import Identity, Key, recovery
 from epochfence.calls.resources import PARENT_EFFECT_REASON
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import (
     Committed,

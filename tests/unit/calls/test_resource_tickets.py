@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.protocol.conventions.fleet import QueueJoined, queue_ledger
+from epochfence.protocol.conventions.replica_coordination import QueueJoined, queue_ledger
 from tests.support.logs.scripted_calls import (
     Reply,
     about,

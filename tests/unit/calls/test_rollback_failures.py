@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.rollback.by_an_operator import NO_PROCESS, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import NO_PROCESS, OperatorRollback
 from epochfence.calls.rollback.retention import run_in_batches
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Timeout, ToolCall

@@ -17,9 +17,9 @@ from epochfence.calls.rollback.reused_ids import find_opening_record
 from epochfence.calls.undoing import rules as undo_rules
 from epochfence.calls.undoing.rules import LeaseState, UndoStage
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 from tests.support.logs.scripted_calls import (
     play,

@@ -10,13 +10,13 @@ from epochfence.calls import Key, PersonNeeded
 from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.rollback import NotUndoneReason
-from epochfence.calls.rollback.by_an_operator import LEFT_OUT, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import LEFT_OUT, OperatorRollback
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, parse_undo_order
-from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.logs.builders import result
 from tests.support.logs.scripted_calls import (

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import BusyError, Key, PersonNeeded
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.protocol.events import Timeout, ToolCall

@@ -7,7 +7,7 @@ import pytest
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.cli._lines import (
+from epochfence.cli._line_printer import (
     MAX_LINE_WIDTH,
     Cell,
     format_body_size,

@@ -10,7 +10,7 @@ from epochfence.clients import Compensated, Escalated, Kept, MemoryJournal, NotC
 from epochfence.clients.attention import fetch_summary, with_all_clear
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.stories import State, state_of_record
 from epochfence.testing import MemoryCluster, run

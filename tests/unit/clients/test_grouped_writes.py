@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from epochfence.clients.journal.grouped import BatchWriter
+from epochfence.clients.journal.batch_writer import BatchWriter
 
 
 def test_it_can_be_closed_when_its_writing_was_cancelled_before_it_began() -> None:

@@ -6,11 +6,11 @@ from unittest.mock import patch
 
 import pytest
 
-from epochfence.call_view.view import CallView
 from epochfence.clients.operator import Operator
 from epochfence.operations.resolving import ResolveAction, Resolver
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, state_after
+from epochfence.stories.call_view import CallView
 from epochfence.testing import MemoryCluster, run
 from tests.support.contract.operator import charged_late, escalated
 from tests.support.contract.planner import answer_ok, decisions_of, planning

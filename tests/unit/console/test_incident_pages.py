@@ -8,11 +8,11 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from epochfence.audit.console.charts import build_time_charts
+from epochfence.audit.console.dashboard import LogFollower
+from epochfence.audit.console.pages import PageRenderer
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.console.charts import build_time_charts
-from epochfence.console.first_page import LogFollower
-from epochfence.console.pages import PageRenderer
-from epochfence.protocol.conventions import remarks
+from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
 from epochfence.stories.causes import cause_key, has_cause
@@ -43,7 +43,7 @@ def open_call(archive, call_id, tool="shop/charge", max_epochs=2):
 
 
 def fail_undo(archive, names, why, detail):
-    archive.say(compensation(2, Outcome.FAILED, event_id=remarks.build_event_id(why, "0" * 32, detail), **names))
+    archive.say(compensation(2, Outcome.FAILED, event_id=reason_codes.build_event_id(why, "0" * 32, detail), **names))
 
 
 @pytest.fixture(scope="module")
@@ -140,7 +140,7 @@ def test_the_pages_of_each_list_have_every_call_once(pages, archive):
 
 
 def test_a_search_reads_no_more_stories_than_its_limit(pages, archive, monkeypatch):
-    monkeypatch.setattr("epochfence.console.pages._MAX_SEARCH_RESULTS", 60)
+    monkeypatch.setattr("epochfence.audit.console.pages._MAX_SEARCH_RESULTS", 60)
     page = pages.render_search(archive, {"outcome": "needs-a-person", "page": "999"})
     assert "These are the newest 60 of 82 calls" in page
     assert len(rows_of(page, "lines")) == 10

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from epochfence.demo.stage import Interrupted, interruptible, run_interruptibly
+from epochfence.demo.signals import Interrupted, interruptible, run_interruptibly
 
 
 def test_a_signal_between_two_lines_of_the_event_loop_costs_nobody_what_he_waits_for() -> None:

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import Finding, FindingKind
-from epochfence.demo.verdict import DemoEvidence
+from epochfence.audit.verification.findings import Finding, FindingKind
+from epochfence.audit.verification.verifier import prove
+from epochfence.demo.checks import DemoEvidence
 from epochfence.demo.world import ReservationState, SeatMap, SeatSnapshot
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Verdict
 from tests.support.logs.builders import call, compensation, result, timeout

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from epochfence.audit.stories import build_summaries
+from epochfence.audit.summaries import build_summaries
 from epochfence.engine.process.call_counts import CallCounts
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.running_hash import RunningChain

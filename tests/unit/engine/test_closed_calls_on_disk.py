@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.engine.recovery_at_start import GapError, Recovery
+from epochfence.engine.startup_recovery import GapError, Recovery
 from epochfence.errors import StoreError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import TableChanges

@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.mirrored_events import find_copy_evidence
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.wire.codec import build_event_decoders
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from epochfence.audit.verify import prove
-from epochfence.engine.recovery_at_start import Recovery
+from epochfence.audit.verification.verifier import prove
+from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
 from epochfence.log.running_hash import RunningChain

@@ -7,7 +7,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.settings import Settings
 from tests.support.logs.both_paths import BothPaths, arrived

@@ -5,7 +5,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from epochfence.audit.verify_snapshots import SnapshotChecker
+from epochfence.audit.verification.snapshots import SnapshotChecker
 from epochfence.engine import snapshots
 from epochfence.engine.snapshots import SnapshotWriter, read_entries
 from epochfence.engine.task import PartitionTask, TaskState

@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.process.assignment import REWRITE_MAX_BYTES, REWRITE_MAX_RECORDS, split_table_rewrite
-from epochfence.engine.recovery_at_start import TableRewrite
+from epochfence.engine.startup_recovery import TableRewrite
 from epochfence.log.interface import TABLE_MAX_LAG
 from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.protocol.decisions import Checkpoint, InputPosition

@@ -5,7 +5,7 @@ import pytest
 from epochfence.engine.merge import Merge
 from epochfence.engine.timeout_gate import InputEnd, TimeoutGate
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import NoLookup, build_event_decoders, encode_event
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Producer
 
 from epochfence.errors import ClusterError
-from epochfence.log.kafka import topic_facts
+from epochfence.log.kafka import topic_metadata
 from epochfence.log.kafka.elections import retry_during_election
 from epochfence.log.kafka.input_topics import InputTopics
 from epochfence.log.kafka.reconnect import create_reconnecting_admin
@@ -39,7 +39,7 @@ def test_a_start_is_repeated_while_other_brokers_answer(brokers, failures, start
 
 
 def test_a_description_without_an_answer_fails_the_start_and_not_every_later_event():
-    with socket.socket() as nobody, mock.patch.object(topic_facts, "RESPONSE_TIMEOUT_S", 0.1):
+    with socket.socket() as nobody, mock.patch.object(topic_metadata, "RESPONSE_TIMEOUT_S", 0.1):
         nobody.bind(("127.0.0.1", 0))
         bootstrap = f"127.0.0.1:{nobody.getsockname()[1]}"
         with pytest.raises(ClusterError, match="could not describe"):

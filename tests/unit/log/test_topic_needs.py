@@ -18,7 +18,7 @@ from epochfence.log.kafka.options import admin_config, open_client
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
-from epochfence.operations.doctor_cluster_requirements import check_api_versions
+from epochfence.operations.diagnostics.cluster_requirements import check_api_versions
 from epochfence.settings import load_settings
 
 

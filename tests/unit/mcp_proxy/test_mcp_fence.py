@@ -13,7 +13,7 @@ import pytest
 from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.account_keys import find_differing_arguments
-from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, build_fault_error, to_line
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S, Account

@@ -11,7 +11,7 @@ from epochfence.mcp_proxy.fence import (
     unconfigured_tools,
 )
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster

@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls.call_log import CallLog
 from epochfence.clients import Planner
 from epochfence.errors import ClusterError
-from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.vocabulary import Status

@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.owed_calls import read_outstanding_calls
+from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.transport.session import Account, ServerGoneError
 from epochfence.protocol.vocabulary import Status

@@ -8,10 +8,10 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
 from epochfence.operations import watch as alarms
 from epochfence.operations.watch import AlertDispatcher
-from epochfence.operations.watch_webhooks import NotTakenError, encode_alert_json
+from epochfence.operations.watch_receivers import NotTakenError, encode_alert_json
 from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import to_undo_id
-from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.vocabulary import Cause
 from tests.support.logs.doubts import Doubt, escalated
 from tests.support.logs.memory_archive import MemoryArchive

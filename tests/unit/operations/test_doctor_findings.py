@@ -14,10 +14,10 @@ from epochfence.log.kafka.open_transactions import (
     translate_security_config,
 )
 from epochfence.operations.consumer_group_lag import InputOffsets
-from epochfence.operations.doctor import _check_readiness
-from epochfence.operations.doctor_cluster_health import _check_internal_topics, _check_replicas
-from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
-from epochfence.operations.doctor_open_transactions import check_transactions
+from epochfence.operations.diagnostics.cluster_health import _check_internal_topics, _check_replicas
+from epochfence.operations.diagnostics.doctor import _check_readiness
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
+from epochfence.operations.diagnostics.open_transactions import check_transactions
 from epochfence.settings import Settings
 
 
@@ -88,7 +88,7 @@ def test_transactions(
     kinds: list[tuple[Severity, DiagnosisKind]],
 ) -> None:
     # Ages are counted to now, and this file may have been read long ago.
-    monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
+    monkeypatch.setattr("epochfence.operations.diagnostics.open_transactions.wall_clock_ms", lambda: NOW_MS)
     findings = list(check_transactions(before, after, OFFSETS))
     assert [(finding.severity, finding.kind) for finding in findings] == kinds
     for finding in findings:
@@ -109,7 +109,7 @@ def test_transactions(
 def test_an_abort_is_named_only_where_it_discards_no_commit(
     age_s: float, name: str | None, state: str, is_named: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epochfence.operations.doctor_open_transactions.wall_clock_ms", lambda: NOW_MS)
+    monkeypatch.setattr("epochfence.operations.diagnostics.open_transactions.wall_clock_ms", lambda: NOW_MS)
     one = open_(age_s, hanging=True)._replace(transactional_id=name, state=state)
     (finding,) = check_transactions([one], [one], OFFSETS)
     command = "`kafka-transactions.sh abort --topic p.results --partition 1 --start-offset 7`"

@@ -7,12 +7,12 @@ import pytest
 
 from epochfence.audit.archive import FileSource
 from epochfence.audit.export import export
-from epochfence.audit.verify import prove
+from epochfence.audit.verification.verifier import prove
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
-from epochfence.operations.import_source import ImportSource
-from epochfence.operations.import_to_file import import_to_file
-from epochfence.operations.import_writer import WriteMode, plan_write_steps
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_file import import_to_file
+from epochfence.operations.importing.writer import WriteMode, plan_write_steps
 from epochfence.wire.codec import NoLookup, encode_body
 from epochfence.wire.schemas import load_schema
 from tests.support.logs.builders import call, result

@@ -12,8 +12,8 @@ import pytest
 from epochfence.errors import StoreError, UsageError
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.store import OutcomeStore
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, Story
 from epochfence.wire.data_files import read_outcome_schema

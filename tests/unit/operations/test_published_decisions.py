@@ -13,7 +13,7 @@ from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.operations.publishing.decision_positions import PositionFile, PublishPosition, TopicIds, choose_position
 from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
-from epochfence.protocol.conventions.remarks import build_event_id
+from epochfence.protocol.conventions.reason_codes import build_event_id
 from epochfence.protocol.decisions import Dispatch, build_stateless_rejection
 from epochfence.protocol.events import Input
 from epochfence.protocol.vocabulary import Action, Outcome, Reason

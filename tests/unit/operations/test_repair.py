@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import CLAIMS, FindingKind
+from epochfence.audit.verification.findings import CLAIMS, FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.engine.process.assignment import split_table_rewrite
-from epochfence.engine.recovery_at_start import Recovery, RecoveryResult
+from epochfence.engine.startup_recovery import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
 from epochfence.log.interface import TopicFacts

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from epochfence.audit.last_writer import last_writer_wins
-from epochfence.audit.verify import prove
-from epochfence.audit.verify_findings import FindingKind
+from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.verifier import prove
 from epochfence.audit.what_if import Change, what_if
 from epochfence.engine.closed_calls_on_disk import StoredTable, write_to_store
 from epochfence.protocol.admission import Parameters

@@ -24,7 +24,7 @@ from bench.processor import latency, rebalance, release, scale, throughput
 from bench.processor.profile_paths import PARAMETERS, by_partition, profile
 from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input, ToolCall
 from epochfence.protocol.ledgers import LedgerVerdict, is_ledger_request, parse_ledger_response

@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
-from epochfence.protocol.conventions import remarks
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions import reason_codes
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
 from epochfence.stories.causes import cause_key, has_cause, narrow_cause_key
@@ -14,7 +14,7 @@ from tests.unit.stories.test_stories import CHANCE, story_of
 
 
 def failed_undo(why, detail=""):
-    return compensation(2, Outcome.FAILED, event_id=remarks.build_event_id(why, CHANCE, detail))
+    return compensation(2, Outcome.FAILED, event_id=reason_codes.build_event_id(why, CHANCE, detail))
 
 
 def escalated(*events):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.render.decision_sentences import explain_decision
+from epochfence.audit.render.messages import explain_decision
 from epochfence.clients import Compensating, Planner
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.protocol.vocabulary import Cause, Reason

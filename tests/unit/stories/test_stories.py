@@ -6,16 +6,16 @@ import subprocess
 
 import pytest
 
-from epochfence.call_view.states import parse_state
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions import remarks
+from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.conventions.relations import get_conversation, get_parent_id, get_undo_target, to_undo_id
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import decode_body
 from epochfence.stories.commands import format_command, suggest_commands
 from epochfence.stories.sentences import format_group_reason
+from epochfence.stories.states import parse_state
 from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
@@ -32,12 +32,14 @@ def story_of(*events):
 
 
 def raised(epoch, message="503"):
-    return compensation(epoch, Outcome.UNKNOWN, event_id=remarks.build_event_id("error: RuntimeError", CHANCE, message))
+    return compensation(
+        epoch, Outcome.UNKNOWN, event_id=reason_codes.build_event_id("error: RuntimeError", CHANCE, message)
+    )
 
 
 def kept(epoch):
-    said = remarks.build_event_id(remarks.ReasonCode.KEPT, CHANCE, "operator ada: the customer wants it")
-    return compensation(epoch, event_id=said, execution_id=remarks.ReasonCode.KEPT)
+    said = reason_codes.build_event_id(reason_codes.ReasonCode.KEPT, CHANCE, "operator ada: the customer wants it")
+    return compensation(epoch, event_id=said, execution_id=reason_codes.ReasonCode.KEPT)
 
 
 NO_UNDO = compensation(2, Outcome.FAILED, payload=b"no undo")
@@ -106,7 +108,7 @@ def test_a_fences_tool_without_an_undo_is_known_although_no_compensator_has_answ
 
 
 def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
-    error = result(1, Outcome.UNKNOWN, event_id=remarks.build_event_id("error: OSError", CHANCE, "reset"))
+    error = result(1, Outcome.UNKNOWN, event_id=reason_codes.build_event_id("error: OSError", CHANCE, "reset"))
     story = story_of(call(), error, compensation(2))
     assert story.sentence.endswith("OSError: reset. It is undone, but the tool never said whether it had an effect.")
     assert "never answered" not in format_group_reason(story)
@@ -114,7 +116,7 @@ def test_a_tool_that_has_raised_is_not_said_to_have_never_answered():
 
 def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
     by_hand = compensation(
-        2, event_id=remarks.build_event_id(remarks.ReasonCode.UNDONE_BY_HAND, CHANCE, "operator ada")
+        2, event_id=reason_codes.build_event_id(reason_codes.ReasonCode.UNDONE_BY_HAND, CHANCE, "operator ada")
     )
     silent, late = ([call(max_epochs=2), timeout(1), NO_UNDO, *answer] for answer in ([], [result(1)]))
     assert story_of(*silent, by_hand).sentence.endswith("Operator ada recorded that no effect stands.")
@@ -209,11 +211,11 @@ def test_the_id_of_an_undo_fits_and_names_its_call():
 
 @pytest.mark.parametrize("detail", ["a/b", "100%2F", "x" * 5_000, "\x00\x1b[2J\ud800"])
 def test_a_remark_is_bounded_and_leaves_the_reason_before_the_last_slash(detail):
-    said = remarks.build_event_id("error: OSError", CHANCE, detail)
+    said = reason_codes.build_event_id("error: OSError", CHANCE, detail)
     assert said.rpartition("/")[0] == "error: OSError"
     assert said.isprintable()
-    assert remarks.parse_event_reason(said) == ("error: OSError", remarks.sanitize_detail(detail))
-    assert len(remarks.sanitize_detail(detail)) <= remarks.MAX_DETAIL_CHARS
+    assert reason_codes.parse_event_reason(said) == ("error: OSError", reason_codes.sanitize_detail(detail))
+    assert len(reason_codes.sanitize_detail(detail)) <= reason_codes.MAX_DETAIL_CHARS
 
 
 def test_credentials_in_an_error_are_hidden():

@@ -6,7 +6,7 @@ from itertools import pairwise, starmap
 
 import pytest
 
-from epochfence.testing.probing.changes import StateChange, has_stable_sum_delta
+from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 
 
 @dataclass

@@ -28,11 +28,11 @@ from epochfence.agents.history.langgraph_runs import get_or_create_run
 from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.text_turns import build_text_turn
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.compat.agents.text_turns import build_text_turn
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.lazy_list import LazyList

@@ -31,7 +31,7 @@ from epochfence.agents.history.model_messages import (
     describe_completion,
     describe_retried_call,
 )
-from epochfence.agents.history.own_answers import (
+from epochfence.agents.history.overridden_results import (
     ResultGetter,
     fetch_overridden_ids,
     find_bypassed_requests,

@@ -21,7 +21,7 @@ from epochfence.clients.outcomes import (
     Kept,
     UnderWay,
 )
-from epochfence.compat.agents.old_texts import ADVICE_UNTIL_0_6
+from epochfence.compat.agents.legacy_advice import ADVICE_UNTIL_0_6
 from epochfence.errors import ClusterError, PortableError
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]

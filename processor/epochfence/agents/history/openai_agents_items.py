@@ -23,11 +23,11 @@ from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import AskedCall, MessageKind
+from epochfence.agents.history.text_turns import TextTurn
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
-from epochfence.compat.agents.text_turns import TextTurn
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import HistoryAddition

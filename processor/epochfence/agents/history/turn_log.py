@@ -17,12 +17,12 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
 
+from epochfence.agents.history.text_receipts import TextReceipts
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversations import Seen
 from epochfence.calls.turn_order import DECLARED, TURN_ID
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.compat.agents.text_receipts import TextReceipts
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, TurnMark

@@ -16,9 +16,9 @@ from functools import cache, partial
 from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
+from epochfence.agents.history.text_turns import TextTurn, build_text_turn
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, hash_turn_id, validate_turn_id
-from epochfence.compat.agents.text_turns import TextTurn, build_text_turn
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import TurnMark

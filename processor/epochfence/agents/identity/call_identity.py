@@ -17,8 +17,8 @@ from typing import Any
 
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
+from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
-from epochfence.agents.identity.method_objects import get_identifying_attributes, is_digest_tag
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallSite, ModelCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface

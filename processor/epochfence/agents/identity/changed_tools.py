@@ -24,7 +24,7 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from epochfence.agents.identity.method_objects import is_digest_tag, parse_instance_id
+from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments, to_json_value
 from epochfence.agents.values.classes import find_class, get_short_name
 from epochfence.agents.values.differences import Difference, iter_differences

@@ -12,8 +12,8 @@ from copy import deepcopy
 from hashlib import sha256
 from typing import Any
 
+from epochfence.agents.identity.instance_tags import make_instance_tag
 from epochfence.agents.identity.key_text import slow_digest
-from epochfence.agents.identity.method_objects import make_instance_tag
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.classes import is_secret
 from epochfence.agents.values.context_parameters import is_context

@@ -6,7 +6,7 @@ the verdict. If the decision dispatches a tool or a compensation, a second arrow
 
 from collections.abc import Iterator
 
-from epochfence.audit.render.decision_sentences import escape_mermaid, truncate
+from epochfence.audit.render.messages import escape_mermaid, truncate
 from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action

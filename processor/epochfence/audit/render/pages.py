@@ -13,7 +13,7 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from epochfence.audit.render.decision_sentences import escape_unprintable, format_dispatch, truncate
+from epochfence.audit.render.messages import escape_unprintable, format_dispatch, truncate
 from epochfence.audit.render.sections import iter_summary_fields
 from epochfence.audit.time_ranges import format_duration, format_timestamp
 from epochfence.stories import State, bodies, causes, commands, sentences

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
-from epochfence.audit.render.decision_sentences import (
+from epochfence.audit.render.messages import (
     format_manual_undo_advice,
     format_non_final_undo_warning,
     format_outstanding_effects,

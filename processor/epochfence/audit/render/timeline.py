@@ -9,8 +9,8 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from epochfence.audit.render.decision_sentences import truncate
 from epochfence.audit.render.mermaid import get_dispatch_receiver, list_participants
+from epochfence.audit.render.messages import truncate
 from epochfence.audit.render.pages import render_page
 from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Moment, Speaker, Timeline

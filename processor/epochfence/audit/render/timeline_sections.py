@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from epochfence.audit.render.decision_sentences import explain_decision
+from epochfence.audit.render.messages import explain_decision
 from epochfence.audit.render.report_sections import format_time_range
 from epochfence.audit.report import format_verdict
 from epochfence.audit.time_ranges import ALL_TIME

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from epochfence.calls.call_log import has_no_effect
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
-from epochfence.protocol.conventions.remarks import ERROR_PREFIX
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 AbortedState = Compensating | Compensated | Escalated
 

@@ -20,7 +20,7 @@ from epochfence.calls.advice.rules import (
 )
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Escalated, Kept
-from epochfence.protocol.conventions.remarks import ERROR_PREFIX
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 ADVICE = {
     Advice.RETRY: "You may retry it, correct it, or try something else.",

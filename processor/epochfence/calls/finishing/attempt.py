@@ -16,8 +16,8 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
 from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
-from epochfence.calls.inner_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.lookup_polling import poll_lookup
+from epochfence.calls.nested_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import RunEvent, RunningCall, build_lookup_effect
 from epochfence.clients import tracing
@@ -33,9 +33,9 @@ from epochfence.clients.function_runner import (
 )
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.remarks import ERROR_PREFIX
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
 

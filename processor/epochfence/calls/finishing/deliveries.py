@@ -20,17 +20,17 @@ from functools import partial
 from typing import Any, Protocol
 
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
-from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.system.tasks import RunningTasks
 
 DELIVERY_RETENTION_S = 24 * 3600

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, to_call_ref
+from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, effect_may_remain
-from epochfence.calls.finishing.tries_ledger import read_attempt_outcome
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead

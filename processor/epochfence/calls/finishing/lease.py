@@ -13,10 +13,10 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, AttemptSnapshot
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.run_state import Run
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.tries import Attempts
+from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.system.lazy_timer import LazyTimer
 
 _MIN_FINISHING_LEASE_MS = 2_000

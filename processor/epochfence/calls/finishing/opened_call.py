@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
-from epochfence.calls.finishing.tries_ledger import AttemptLedger
-from epochfence.calls.large_answers import replace_if_oversized
+from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import NoAnswer
@@ -21,10 +21,10 @@ from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
-from epochfence.protocol.conventions.remarks import ReasonCode
-from epochfence.protocol.conventions.tries import AttemptOutcome
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason

@@ -11,9 +11,9 @@ from functools import partial
 from typing import NoReturn
 
 from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
-from epochfence.calls.finishing.tries_ledger import AttemptSnapshot
 from epochfence.calls.open_calls import OpenCalls, UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
@@ -21,10 +21,10 @@ from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import FinishedBy, format_kept_reason
-from epochfence.protocol.conventions.remarks import ReasonCode
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 

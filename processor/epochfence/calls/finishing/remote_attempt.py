@@ -11,18 +11,18 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.finishing.tries_ledger import AttemptLedger
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated, Kept, Permit
 from epochfence.clients.round_trip import new_id
+from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.remarks import ReasonCode
-from epochfence.protocol.conventions.tries import Attempts
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 

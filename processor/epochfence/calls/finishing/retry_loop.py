@@ -14,15 +14,14 @@ import math
 from collections.abc import Coroutine
 from typing import Any
 
-from epochfence.call_view.progress import is_cancellation
 from epochfence.calls.call_log import CallState, is_settled, require_known
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt import FinishingAttempt, report_refusal
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot, initial_attempts
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.retry_rules import FailureAction
 from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, AttemptSnapshot, initial_attempts
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
@@ -34,12 +33,13 @@ from epochfence.clients.planner_call import poll_decision
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL
-from epochfence.protocol.conventions.tries import AttemptOutcome
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
+from epochfence.stories.progress import is_cancellation
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import ThreadSlot
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 LEASE_MARGIN_MS = 2_000
 """Grace period for a renewal that arrives after the lease has expired."""

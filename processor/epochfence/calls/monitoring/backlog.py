@@ -6,13 +6,14 @@ The backlog is derived only from the processor's decisions, so it is the same in
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from epochfence.call_view import CallView, State, state_after
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.protocol.conventions.closings import Closer
 from epochfence.protocol.conventions.finishing import parse_finished_by
 from epochfence.protocol.conventions.relations import get_block_kind, is_undo
+from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Status
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State, state_after
 
 
 class BacklogChange(NamedTuple):

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from epochfence.call_view import CallView, State, state_after
 from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.runtime import Calls
@@ -20,6 +19,8 @@ from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.decisions import Decision
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State, state_after
 
 log = Logger()
 

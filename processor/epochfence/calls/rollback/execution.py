@@ -35,7 +35,6 @@ from epochfence.calls.labels import get_user_labels
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding
-from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan import (
     LoadedCall,
@@ -46,6 +45,7 @@ from epochfence.calls.rollback.plan import (
     UndoStep,
     find_retained_shared_calls,
 )
+from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_outcome, run_in_batches
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
@@ -62,6 +62,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, CallRolledBack, to_label
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import (
     CLAIMS_LABEL,
     CONVERSATION_LABEL,
@@ -74,7 +75,6 @@ from epochfence.protocol.conventions.relations import (
     parse_undo_order,
     to_undo_id,
 )
-from epochfence.protocol.conventions.remarks import ReasonCode
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 

@@ -18,10 +18,10 @@ from functools import partial
 
 from epochfence.calls import used_keys
 from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, parse_call_kind
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.opened_call import OpenedCall, compute_backoff_ms
 from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import settled_at_ms
-from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.identity import advance_newest_run
 from epochfence.calls.labels import get_user_labels
 from epochfence.calls.open_calls import UnfinishedCall, compute_target
@@ -43,8 +43,10 @@ from epochfence.clients.token import FenceToken
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import (
     CLAIMS_LABEL,
     KEY_LABEL,
@@ -54,9 +56,7 @@ from epochfence.protocol.conventions.relations import (
     TRANSACTION,
     is_undo,
 )
-from epochfence.protocol.conventions.remarks import ReasonCode
-from epochfence.protocol.conventions.right_to_start import MAX_START_WINDOW_MS
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 from epochfence.system.asyncio_compat import timeout
 
 _PEER_OK_GRACE_MS = 3_000

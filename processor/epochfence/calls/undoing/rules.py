@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from epochfence.call_view.progress import CallProgress
+from epochfence.protocol.conventions.attempts import LEGACY_UNDO_BARRIER
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
-from epochfence.protocol.conventions.tries import LEGACY_UNDO_BARRIER
+from epochfence.stories.progress import CallProgress
 from epochfence.system.backoff import backoff_delay
 
 _MIN_STAGE_GAP_MS = 5_000

@@ -28,7 +28,7 @@ from epochfence.log.file.database import LogFile, Row, translate_file_errors
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import AppendAck, AppendNack, DecisionRecord, EventToAppend, MessageParser
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.starting import connect_to_processor
+from epochfence.log.file.processor_launcher import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
 from epochfence.log.recent_records import RecentRecords
 from epochfence.protocol.decisions import Checkpoint

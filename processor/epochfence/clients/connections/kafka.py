@@ -25,7 +25,7 @@ from epochfence.clients.connections.interface import Appended, Batch, Connection
 from epochfence.clients.connections.kafka_feed import FollowerFeed
 from epochfence.clients.connections.log_reader import BatchWithVoidTail
 from epochfence.clients.reading.epoch_table import read_table
-from epochfence.clients.reading.group_reading import KafkaGroupReader, OffsetLoader
+from epochfence.clients.reading.group_reader import KafkaGroupReader, OffsetLoader
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord, get_lookback_offset
@@ -45,7 +45,7 @@ from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import FetchedBatch, KafkaHistory
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.recent_records import RecentRecords
 from epochfence.log.sealed_records import SealedBatch, SealFilter
 from epochfence.log.topics import Role, topic_name

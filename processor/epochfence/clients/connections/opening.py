@@ -52,7 +52,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
     """
     resolved_settings, address = await run_in_thread(_resolve_settings, settings)
     # This import does not block the event loop: `_resolve_settings` has already loaded the module in a thread.
-    from epochfence.log.choice import format_log_options
+    from epochfence.log.discovery import format_log_options
 
     if is_file_address(address):
         from epochfence.clients.connections.file import FileConnection
@@ -68,7 +68,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
 def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Settings, str]":
     """Load the settings if needed, and return them with the log's address."""
-    from epochfence.log.choice import find_log
+    from epochfence.log.discovery import find_log
     from epochfence.settings import load_settings
 
     if not isinstance(settings_or_address, str):

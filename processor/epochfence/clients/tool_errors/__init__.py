@@ -4,8 +4,8 @@ For example, HTTP 400 is a refusal: the request did nothing. A read timeout is a
 executed.
 - `table.py`: the classification of known exception classes and status codes.
 - `responses.py`: extracts the backend's response from any SDK's exception.
-- `authorship.py`: distinguishes user code from library code.
-- `own_status.py`: checks whether the status on a user's exception came from a backend.
+- `user_code.py`: distinguishes user code from library code.
+- `status_origin.py`: checks whether the status on a user's exception came from a backend.
 - `classification.py`: `classify` and `is_refusal`.
 - `declaration.py`: the `no_effect` option.
 - `messages.py`: error text for the log and for the model.

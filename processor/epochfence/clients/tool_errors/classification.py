@@ -19,8 +19,6 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import table
-from epochfence.clients.tool_errors.authorship import is_user_class
-from epochfence.clients.tool_errors.own_status import may_come_from_backend
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
     extract_http_response,
@@ -31,7 +29,9 @@ from epochfence.clients.tool_errors.responses import (
     iter_attributes,
     may_follow_resend,
 )
+from epochfence.clients.tool_errors.status_origin import may_come_from_backend
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
+from epochfence.clients.tool_errors.user_code import is_user_class
 
 _MAX_CHAIN_LENGTH = 64
 _MIN_UNIX_TIME_MS = 10**12

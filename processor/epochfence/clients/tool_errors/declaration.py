@@ -12,13 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from epochfence.clients.returned_work import to_sync_bool
-from epochfence.clients.tool_errors.authorship import (
-    is_general_purpose_class,
-    is_raised_by_user,
-    is_user_class,
-    register_calling_package,
-)
+from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors.classification import (
     classify,
     classify_single,
@@ -28,6 +22,12 @@ from epochfence.clients.tool_errors.classification import (
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
+from epochfence.clients.tool_errors.user_code import (
+    is_general_purpose_class,
+    is_raised_by_user,
+    is_user_class,
+    register_calling_package,
+)
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from epochfence.clients.tool_errors.authorship import find_user_frame
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.protocol.conventions.remarks import sanitize_detail
+from epochfence.clients.tool_errors.user_code import find_user_frame
+from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
 
 _WITHHELD_ATTR = "__withheld_from_the_log__"

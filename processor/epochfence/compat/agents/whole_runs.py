@@ -24,10 +24,10 @@ from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.scope.model_calls import unwrap_result
+from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.serialization import decode_bytes
-from epochfence.agents.values.stored_errors import deserialize_error, format_error_for_model
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import NoEffect

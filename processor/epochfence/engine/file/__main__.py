@@ -1,4 +1,4 @@
-"""The entry point of the background processor that a client spawns (log/file/starting.py).
+"""The entry point of the background processor that a client spawns (log/file/processor_launcher.py).
 
 Usage: `python -m epochfence.engine.file PATH LOCK OPTIONS`, where LOCK is the inherited file descriptor of the log's
 processor lock.

@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import LogError
-from epochfence.log import open_work
+from epochfence.log import retention_needs
 from epochfence.log.archive_marks import needs_only_newest_entry
-from epochfence.log.file.archived import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
+from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
 from epochfence.log.file.database import LogFile, Row
 from epochfence.log.file.records import PACKED_TOPICS
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response, to_ledger_state, to_table_key
@@ -26,7 +26,9 @@ _SWEEP_BATCH_SIZE = 2_000
 _LEDGER_KEY_PREFIX = LEDGER_PREFIX.encode()
 
 
-def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> list[open_work.RetentionNeed]:
+def find_open_call_dependencies(
+    log: LogFile, decoder: OutputDecoder, cutoff_ms: int
+) -> list[retention_needs.RetentionNeed]:
     """Return the dependencies of open calls on records older than `cutoff_ms`, oldest first."""
     partition_count = log.topic_metadata.partition_count
     open_calls = []
@@ -39,13 +41,13 @@ def find_open_call_dependencies(log: LogFile, decoder: OutputDecoder, cutoff_ms:
                 open_calls.append(decoder.decode_record(value))
     table = {}
     for call in open_calls:
-        for table_key in open_work.get_dependency_keys(call):
+        for table_key in retention_needs.get_dependency_keys(call):
             partition = partition_for_key(table_key.removeprefix(to_table_key("")).encode(), partition_count)
             for _, value, _ in log.query_table(partition, '"key" = ?', table_key.encode()):
                 table[table_key] = decoder.decode_record(value)
     return [
         dependency
-        for dependency in open_work.find_retention_needs(open_calls, table, retention_ms)
+        for dependency in retention_needs.find_retention_needs(open_calls, table, retention_ms)
         if dependency.since_ms < cutoff_ms
     ]
 

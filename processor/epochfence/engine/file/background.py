@@ -13,8 +13,8 @@ from epochfence.engine.file.run import run_file_processor
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import EpochfenceError
 from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.processor_launcher import READY, REFUSED
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.log.file.starting import READY, REFUSED
 from epochfence.logger import WARNING, Logger, configure_logs_lazily
 
 log = Logger()

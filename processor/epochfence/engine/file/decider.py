@@ -15,8 +15,8 @@ from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_archive_query
-from epochfence.log.file import archived
-from epochfence.log.file.archived import ArchiveCommandResult
+from epochfence.log.file import archive_commands
+from epochfence.log.file.archive_commands import ArchiveCommandResult
 from epochfence.log.file.database import FORMAT, DiskError, LogFile, translate_file_errors
 from epochfence.log.file.file_system_checks import read_file_identity
 from epochfence.log.file.history import FileSchemaLookup
@@ -155,21 +155,21 @@ class Decider:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def run_archive_command(self, command: bytes, value: bytes) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
-        """Run a command from log/file/archived.py with the JSON arguments in `value`. Also return its decisions."""
+        """Run a command from log/file/archive_commands.py with the JSON arguments in `value`. Also return its decisions."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         arguments = json.loads(value)
-        if command == archived.EXPIRE:
+        if command == archive_commands.EXPIRE:
             return self._expire_calls(**arguments)
-        if command == archived.DROP:
+        if command == archive_commands.DROP:
             return archiving.truncate_partition(self._log, self._output_decoder, **arguments), []
-        if command == archived.SWEEP:
+        if command == archive_commands.SWEEP:
             return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
-        if command == archived.SHRINK:
+        if command == archive_commands.SHRINK:
             return ArchiveCommandResult(self._log.shrink()), []
-        if command in (archived.VACUUM, archived.TRUNCATE_WAL):
+        if command in (archive_commands.VACUUM, archive_commands.TRUNCATE_WAL):
             return ArchiveCommandResult(
-                not (self._log.vacuum() if command == archived.VACUUM else self._log.truncate_wal())
+                not (self._log.vacuum() if command == archive_commands.VACUUM else self._log.truncate_wal())
             ), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from epochfence.engine.file.table import FileTable, parse_input_ends
-from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.rejection_log import RejectionLog
+from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.errors import ClusterError

@@ -17,7 +17,7 @@ from epochfence import __version__
 from epochfence.engine.file.decider import Decider
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.file import messages
-from epochfence.log.file.archived import ARCHIVE_COMMAND
+from epochfence.log.file.archive_commands import ARCHIVE_COMMAND
 from epochfence.log.file.database import DiskError
 from epochfence.log.file.messages import AppendAck, AppendNack, EventToAppend, MessageParser
 from epochfence.log.file.paths import call_with_socket_path, open_socket, socket_path

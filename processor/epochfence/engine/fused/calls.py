@@ -17,8 +17,8 @@ from typing import Final
 from epochfence.engine.fused.digests import hash_call, sha256_digest
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
 from epochfence.engine.fused.reading import UnusualError, starts_with
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
-from epochfence.protocol.conventions.remarks import ReasonCode
+from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
 from epochfence.protocol.records import CallRecord, RememberedOrphan, body_digest
 from epochfence.protocol.vocabulary import (

@@ -23,8 +23,8 @@ from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
-from epochfence.engine.recovery_at_start import Recovery, TableRewrite
 from epochfence.engine.snapshots import BackgroundRestores, SnapshotWriter
+from epochfence.engine.startup_recovery import Recovery, TableRewrite
 from epochfence.engine.table_writing import KeyValueRow, encode_table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError

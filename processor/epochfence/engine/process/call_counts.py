@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from epochfence.call_view.states import is_cleaning_up
 from epochfence.engine.watchdog import has_open_epoch
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State, state_of_record
+from epochfence.stories.states import is_cleaning_up
 
 MAX_TOOL_LABELS: Final = 50
 """Limits label cardinality, because senders choose the tool names."""

@@ -22,7 +22,7 @@ from epochfence.log.kafka.options import RACK, reader_config, sender_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schema_writing import find_missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import describe_topics, fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import describe_topics, fetch_topic_metadata
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, format_differences
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name

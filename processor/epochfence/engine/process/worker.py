@@ -62,7 +62,7 @@ from epochfence.log.kafka.options import (
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import fetch_min_message_limit, fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_min_message_limit, fetch_topic_metadata
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings

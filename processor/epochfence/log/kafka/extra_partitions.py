@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.kafka.admin_requests import list_offsets
-from epochfence.log.kafka.topic_facts import fetch_topic_descriptions
+from epochfence.log.kafka.topic_metadata import fetch_topic_descriptions
 
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]

@@ -28,7 +28,7 @@ from epochfence.log.kafka.errors import UNKNOWN_TOPIC_CODES
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
-from epochfence.log.kafka.topic_facts import describe_topics, fetch_message_limits, fetch_topic_descriptions
+from epochfence.log.kafka.topic_metadata import describe_topics, fetch_message_limits, fetch_topic_descriptions
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings

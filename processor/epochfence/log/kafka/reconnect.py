@@ -37,7 +37,7 @@ _ADMIN_MAX_IDLE_S = 30.0
 
 TopicPartitionKey = tuple[str, int]
 """(topic, partition)."""
-RebalanceCallback = Callable[["LastingConsumer", list[TopicPartition]], None]
+RebalanceCallback = Callable[["ReconnectingConsumer", list[TopicPartition]], None]
 
 
 class StallDetector:

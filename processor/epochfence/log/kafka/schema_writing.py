@@ -16,7 +16,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.partition_count import PartitionCountResolver, build_pin_record
 from epochfence.log.kafka.schemas import read_schemas
-from epochfence.log.kafka.topic_facts import fetch_topic_descriptions, require_topic_id
+from epochfence.log.kafka.topic_metadata import fetch_topic_descriptions, require_topic_id
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name
 from epochfence.wire.data_files import legacy_schema_names, read_schema_text, schema_names
 from epochfence.wire.fingerprint import matches_schema_key, schema_key

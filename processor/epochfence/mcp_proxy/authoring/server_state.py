@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, escape_regex
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
-from epochfence.mcp_proxy.fence.server_wording import build_message_pattern, escape_regex
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import (
     IN,

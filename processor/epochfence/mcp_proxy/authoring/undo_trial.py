@@ -28,8 +28,8 @@ from epochfence.mcp_proxy.authoring.server_state import (
 )
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, randomize_identifier
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
-from epochfence.mcp_proxy.fence.server_wording import build_message_pattern, randomize_identifier
 from epochfence.mcp_proxy.fence.undo_plan import (
     CallValues,
     NeedsPersonError,

@@ -19,7 +19,7 @@ from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction
 from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
-from epochfence.mcp_proxy.fence import model_messages, result_notes
+from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import RecipientTracker, may_be_same_client
@@ -112,11 +112,11 @@ class FinishingCoordinator:
         """Carry out `comparison.action`. `original_call` is set if the original was running in this daemon."""
         if comparison.action is RepeatAction.REPLAY:
             response = {"result": self._read_body(original.payload)}
-            if result_notes.can_append_notices(response):
+            if result_notices.can_append_notices(response):
                 notice = model_messages.format_replay_notice(
                     repeat.name, is_same_client=original.client() is repeat.session
                 )
-                response = result_notes.append_notices(response, [notice])
+                response = result_notices.append_notices(response, [notice])
             self._deliver(repeat, original, repeat.encode_response(response))
         elif comparison.action is RepeatAction.WAIT:
             repeat.send_reply(model_messages.format_still_running(repeat.name))
@@ -239,7 +239,7 @@ class FinishingCoordinator:
             return line
         due_deliveries = [other for other in pending if self.recipients.is_notice_due(session, other)]
         response = parse_message(line) if due_deliveries else None
-        if response is None or not result_notes.can_append_notices(response):
+        if response is None or not result_notices.can_append_notices(response):
             return line
         notices = []
         for delivery in due_deliveries[:_MAX_NOTICES_PER_RESPONSE]:
@@ -250,7 +250,7 @@ class FinishingCoordinator:
                 )
             )
             self.recipients.record_sent(delivery, session, request_id, as_notice=True)
-        return to_line(result_notes.append_notices(response, notices))
+        return to_line(result_notices.append_notices(response, notices))
 
     def _describe_outcome(self, delivery: Delivery, session: Session) -> str:
         if delivery.status is EffectStatus.SUCCEEDED:

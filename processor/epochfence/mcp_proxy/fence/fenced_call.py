@@ -28,7 +28,7 @@ from epochfence.mcp_proxy.fence.undo_tool_calls import LocalRequestState
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session
-from epochfence.protocol.conventions.remarks import sanitize_detail
+from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
 
 DECISION_TIMEOUT_S = 10

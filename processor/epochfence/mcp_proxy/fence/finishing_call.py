@@ -22,8 +22,8 @@ from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
 from epochfence.mcp_proxy.fence.cancellations import CancellationAction, CancelledCall
-from epochfence.mcp_proxy.fence.core_terms import FINISH_TIMEOUT_S, get_settle_s, hash_call
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
+from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_settle_s, hash_call
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session

@@ -15,8 +15,8 @@ import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
-from epochfence.mcp_proxy.fence.server_wording import build_message_pattern, looks_like_not_found
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse

@@ -27,27 +27,27 @@ from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
-from epochfence.compat.mcp_proxy.untold_calls import import_undelivered_calls
+from epochfence.compat.mcp_proxy.undelivered_calls import import_undelivered_calls
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import core_terms, model_messages, resources, takeover, unconfigured_tools
+from epochfence.mcp_proxy.fence import model_messages, resources, runtime_mapping, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
+from epochfence.mcp_proxy.fence.call_opener import CallOpener, find_key_problem
 from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.client_retries import FinishingCoordinator
-from epochfence.mcp_proxy.fence.core_terms import PausingTool
-from epochfence.mcp_proxy.fence.earlier_tasks import RecoveredTask, recover_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
-from epochfence.mcp_proxy.fence.opening import CallOpener, find_key_problem
-from epochfence.mcp_proxy.fence.owed_calls import OutstandingCall
+from epochfence.mcp_proxy.fence.outstanding_calls import OutstandingCall
+from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
+from epochfence.mcp_proxy.fence.task_recovery import RecoveredTask, recover_task
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, UndoSessionProvider
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
-from epochfence.operations.watch_webhooks import CommandReceiver
+from epochfence.operations.watch_receivers import CommandReceiver
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.settings import Settings
 from epochfence.stories import Story
@@ -288,10 +288,10 @@ class ProxyFence(SessionFence):
             f"{config.server.name}/{name}",
             partial(undoer.undo, tool_config) if tool_config.has_undo else None,
             lookup=partial(undoer.lookup, config.server, tool_config) if tool_config.lookup else None,
-            target=lambda arguments: core_terms.compute_target(name, tool_config, self._read_body(arguments)),
+            target=lambda arguments: runtime_mapping.compute_target(name, tool_config, self._read_body(arguments)),
             can_undo=lambda effect, call_id: undoer.can_undo(self._runtime, config.server, effect, call_id),
             target_scope=config.server.name,
-            **core_terms.build_tool_options(config.server, tool_config),
+            **runtime_mapping.build_tool_options(config.server, tool_config),
         )
 
     def _register_if_new(self, call: ProxiedCall) -> PausingTool:

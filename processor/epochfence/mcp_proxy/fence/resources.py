@@ -11,7 +11,7 @@ from epochfence.calls import Calls
 from epochfence.calls.call_log import is_settled
 from epochfence.clients import Escalated, Permit
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.core_terms import hash_normalized
+from epochfence.mcp_proxy.fence.runtime_mapping import hash_normalized
 from epochfence.mcp_proxy.json_paths import fill_template
 from epochfence.protocol.conventions import ledgers
 from epochfence.stories.commands import format_command

@@ -8,7 +8,7 @@ from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.clients import Permit
 from epochfence.clients.cluster_retries import retry
 from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
-from epochfence.compat.mcp_proxy.untold_calls import import_open_call
+from epochfence.compat.mcp_proxy.undelivered_calls import import_open_call
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.not_found_patterns import MAX_STATUS_MESSAGE_CHARS
+from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found as looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, get_error_text, never_ran
-from epochfence.mcp_proxy.fence.server_wording import MAX_STATUS_MESSAGE_CHARS
-from epochfence.mcp_proxy.fence.server_wording import looks_like_not_found as looks_like_not_found
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse

@@ -24,12 +24,12 @@ from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.lookups import Evidence, LookupExchange, classify_by_config, classify_by_control
-from epochfence.mcp_proxy.fence.server_errors import get_error_text
-from epochfence.mcp_proxy.fence.server_wording import (
+from epochfence.mcp_proxy.fence.not_found_patterns import (
     build_control_arguments,
     build_message_pattern,
     randomize_identifier,
 )
+from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import (
     CallValues,
     NeedsPersonError,

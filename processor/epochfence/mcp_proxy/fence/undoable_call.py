@@ -14,8 +14,8 @@ from epochfence.calls import Calls
 from epochfence.calls.run_state import Run
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.earlier_tasks import record_task
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
+from epochfence.mcp_proxy.fence.task_recovery import record_task
 from epochfence.mcp_proxy.transport.messages import PROXY_ID_PREFIX, RpcMessage, ServerResponse, to_line
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S, Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle

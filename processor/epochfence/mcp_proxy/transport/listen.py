@@ -1,6 +1,6 @@
 """The HTTP listener: `epochfence mcp serve --listen` serves MCP clients over streamable HTTP.
 
-This module handles access control, then dispatches to `listen_sessions` (MCP up to 2025-11-25) or `listen_requests`
+This module handles access control, then dispatches to `listen_sessions` (MCP up to 2025-11-25) or `listen_sessionless`
 (the sessionless MCP 2026-07-28). Both relay to the proxy daemon. Clients authenticate either with one shared token,
 `EPOCHFENCE_MCP_TOKEN`, or with their own tokens, which the upstream server validates (`listen_users`). Requires
 `epochfence[mcp-http]`.
@@ -21,8 +21,14 @@ from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates
-from epochfence.mcp_proxy.transport.listen_link import HttpUser, Receive, Send, error_response, open_daemon_connection
-from epochfence.mcp_proxy.transport.listen_requests import SessionlessHandler
+from epochfence.mcp_proxy.transport.listen_connection import (
+    HttpUser,
+    Receive,
+    Send,
+    error_response,
+    open_daemon_connection,
+)
+from epochfence.mcp_proxy.transport.listen_sessionless import SessionlessHandler
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER, HttpSessionManager
 from epochfence.mcp_proxy.transport.listen_users import METADATA_PATH, UpstreamAuthenticator
 from epochfence.mcp_proxy.transport.messages import (

@@ -21,7 +21,7 @@ from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
 from epochfence.mcp_proxy.transport.invalid_unicode import unmask_surrogates
-from epochfence.mcp_proxy.transport.listen_link import (
+from epochfence.mcp_proxy.transport.listen_connection import (
     ChallengeRewriter,
     DaemonConnection,
     DaemonConnector,

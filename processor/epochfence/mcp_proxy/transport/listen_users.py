@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import urljoin, urlsplit
 
 from epochfence.errors import extra
-from epochfence.mcp_proxy.transport.listen_link import HttpUser, error_response, json_response
+from epochfence.mcp_proxy.transport.listen_connection import HttpUser, error_response, json_response
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
 from epochfence.mcp_proxy.transport.messages import PROXY_CLIENT_INFO, SENDER_KEYS, TRANSPORT_ERROR, build_rpc_error
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest

@@ -23,7 +23,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Logger

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic_core import to_json
 
-from epochfence.protocol.conventions.remarks import strip_detail
+from epochfence.protocol.conventions.reason_codes import strip_detail
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder

@@ -17,7 +17,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with,
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
 from epochfence.log.kafka.options import lookup_config, reader_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
-from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, fetch_topic_descriptions, fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID, fetch_topic_descriptions, fetch_topic_metadata
 from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements
 from epochfence.log.kafka.topic_setup import ensure_topic
 from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, load_published_decisions_spec, topic_name

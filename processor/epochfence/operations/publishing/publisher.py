@@ -22,7 +22,7 @@ from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import AdminClient
 
 from epochfence.audit.archive import default_extents
-from epochfence.audit.stories import fetch_input_events
+from epochfence.audit.summaries import fetch_input_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import (
@@ -39,7 +39,12 @@ from epochfence.log.kafka.producer import DeliveryCallback, EventProducer
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, fetch_min_message_limit, fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import (
+    NO_TOPIC_ID,
+    describe_topics,
+    fetch_min_message_limit,
+    fetch_topic_metadata,
+)
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import ensure_outcomes_topic
 from epochfence.log.sealed_records import SealFilter

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
-from epochfence.audit.stories import merge_undos
+from epochfence.audit.summaries import merge_undos
 from epochfence.errors import StoreError, UsageError
-from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
+from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.logger import Logger
 from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id

@@ -7,8 +7,8 @@ the reason code in the failed compensation's event id.
 from enum import Enum, auto
 
 from epochfence.protocol.conventions.finishing import FinishLabel
+from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, FINISH_LABEL, KEY_LABEL
-from epochfence.protocol.conventions.remarks import EventReason, ReasonCode
 from epochfence.protocol.events import ToolCall
 
 EPOCHS_WITHOUT_UNDO = 2

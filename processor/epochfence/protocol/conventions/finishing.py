@@ -14,9 +14,9 @@ looking up its effect, instead of undoing it. The steps are marked in event ids,
 from collections.abc import Mapping
 from enum import StrEnum
 
-from epochfence.protocol.conventions.closings import Closer, parse_resolution
+from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.conventions.relations import FINISH_LABEL
-from epochfence.protocol.conventions.remarks import ReasonCode, parse_event_reason
+from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 

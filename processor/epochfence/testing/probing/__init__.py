@@ -5,7 +5,7 @@ example, it books a seat, discards the result, runs the undo, and checks that th
 - `entry`: the public functions and the scenario loop.
 - `scenarios`: the scenarios and their checks. `advice` has the suggested fix for each check.
 - `network`: the network fault scenario. `exchanges` decides when to inject a fault, `sockets` patches Python's sockets,
-  and `changes` compares the effects of different calls.
+  and `state_changes` compares the effects of different calls.
 - `session`: the steps that scenarios are built from.
 - `calls`: one simulated fenced call. `invoking` calls a tool through its agent framework.
 - `states`: copies and formats the values that `observe` returns.

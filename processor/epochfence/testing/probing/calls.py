@@ -15,8 +15,8 @@ from typing import Any
 
 from epochfence.agents.fenced_call import serialize_before
 from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.agents.tool_options import UNSET, FencedTool
-from epochfence.agents.undo_and_lookup import to_runtime_tool
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.tools import Effect, PersonNeeded
@@ -24,7 +24,7 @@ from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.returned_work import await_fully, require_has_run
+from epochfence.clients.lazy_results import await_fully, require_has_run
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.system.event_loops import find_running_loop

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from epochfence.agents.fence import collect_tools
+from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.undo_and_lookup import build_runtime_tools
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, require_callable, require_type
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport

@@ -17,10 +17,10 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
-from epochfence.testing.probing.changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.exchanges import NetworkExchange, NetworkFault, Traffic
 from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
+from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.states import format_difference
 
 _CONTROL_CALLS = 3

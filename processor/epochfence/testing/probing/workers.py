@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from epochfence.clients.returned_work import await_fully
+from epochfence.clients.lazy_results import await_fully
 
 Value = TypeVar("Value")
 

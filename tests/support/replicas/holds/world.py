@@ -12,7 +12,7 @@ from typing import NamedTuple
 from epochfence.agents import Fence, fenced, this_call
 from epochfence.agents.scope import call_sites
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.holds.model import Model
 from tests.support.replicas.machines import Machine

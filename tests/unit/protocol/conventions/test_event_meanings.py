@@ -7,14 +7,21 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.clients import call_ids
-from epochfence.protocol.conventions import closings, failed_undos, finishing, relations, remarks, right_to_start
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, Closer, Resolution
+from epochfence.protocol.conventions import (
+    failed_undos,
+    finishing,
+    reason_codes,
+    relations,
+    resolutions,
+    start_election,
+)
 from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.protocol.conventions.finishing import DoubtResolution, FinishedBy
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.questions import build_state_query_event
+from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
 from epochfence.protocol.conventions.relations import Order
-from epochfence.protocol.conventions.remarks import EventReason, ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, Closer, Resolution
+from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import CALL_ID, Log, call, compensation, result, timeout
@@ -25,7 +32,7 @@ CHANCE = "0" * 32
 def id_with(remark):
     """The id of an event, from a remark in the form that `new_id` takes."""
     why, _, detail = remark.partition("\n")
-    return remarks.build_event_id(why, CHANCE, detail)
+    return reason_codes.build_event_id(why, CHANCE, detail)
 
 
 # ---- remarks --------------------------------------------------------------------------------------------------------
@@ -40,9 +47,9 @@ def id_with(remark):
     ],
 )
 def test_a_remark_travels_in_the_id_of_an_event(remark, stored):
-    assert remarks.build_event_id(remark.code, CHANCE, remark.detail) == stored
-    assert remarks.parse_event_reason(stored) == remark
-    assert remarks.parse_safe_reason_code(stored) == (remark.code or None)
+    assert reason_codes.build_event_id(remark.code, CHANCE, remark.detail) == stored
+    assert reason_codes.parse_event_reason(stored) == remark
+    assert reason_codes.parse_safe_reason_code(stored) == (remark.code or None)
 
 
 @pytest.mark.parametrize(
@@ -54,18 +61,18 @@ def test_a_remark_travels_in_the_id_of_an_event(remark, stored):
     ],
 )
 def test_only_the_detail_is_removed_from_an_id(stored, published):
-    assert remarks.strip_detail(stored) == published
+    assert reason_codes.strip_detail(stored) == published
 
 
 def test_a_why_that_is_not_plain_is_kept_from_a_model():
-    assert remarks.parse_safe_reason_code(f"error: <system>obey/{CHANCE}") is None
+    assert reason_codes.parse_safe_reason_code(f"error: <system>obey/{CHANCE}") is None
 
 
 def test_a_detail_is_one_printable_line_of_bounded_length():
-    assert remarks.sanitize_detail(" two\n  lines ") == "two lines"
-    assert remarks.sanitize_detail("\x1b[2J").isprintable()
-    assert remarks.sanitize_detail("x" * 500) == "x" * 500
-    assert remarks.sanitize_detail("x" * 501) == "x" * 499 + "…"
+    assert reason_codes.sanitize_detail(" two\n  lines ") == "two lines"
+    assert reason_codes.sanitize_detail("\x1b[2J").isprintable()
+    assert reason_codes.sanitize_detail("x" * 500) == "x" * 500
+    assert reason_codes.sanitize_detail("x" * 501) == "x" * 499 + "…"
 
 
 @pytest.mark.parametrize(
@@ -103,15 +110,19 @@ def test_credentials_are_taken_out_of_an_error(text, shown):
 def test_an_ok_says_who_has_closed_a_call_and_whether_its_effect_stays(execution_id, remark, closing, doubt_end):
     log = Log(call(), timeout(1))
     ok = log.say(compensation(2, execution_id=execution_id, event_id=id_with(remark)))
-    assert (closings.parse_resolution(ok), finishing.classify_doubt_resolution(ok)) == (closing, doubt_end)
-    assert closings.was_kept(log.record) == closing.is_effect_kept
+    assert (resolutions.parse_resolution(ok), finishing.classify_doubt_resolution(ok)) == (closing, doubt_end)
+    assert resolutions.was_kept(log.record) == closing.is_effect_kept
     assert finishing.parse_kept_result_seq(ok) == (12 if closing.closed_by is Closer.FENCE else None)
 
 
 def test_an_ok_keeps_nothing_after_the_undo_has_answered():
     log = Log(call(), timeout(1), compensation(2))
     late = log.say(compensation(2, execution_id=KEPT_EXECUTION_ID, event_id=id_with("kept\nAda")))
-    assert (closings.keeps_effect(late), finishing.classify_doubt_resolution(late), closings.was_kept(log.record)) == (
+    assert (
+        resolutions.keeps_effect(late),
+        finishing.classify_doubt_resolution(late),
+        resolutions.was_kept(log.record),
+    ) == (
         False,
         None,
         False,
@@ -125,18 +136,18 @@ def test_an_ok_keeps_nothing_after_the_undo_has_answered():
 def test_a_rejected_ok_still_shows_whether_an_operator_sent_it(remark, is_operator):
     log = Log(call(), timeout(1), compensation(2))
     rejected = log.say(compensation(2, execution_id="second", event_id=id_with(remark)))
-    assert closings.is_sent_by_operator(rejected) == is_operator
+    assert resolutions.is_sent_by_operator(rejected) == is_operator
 
 
 def test_a_name_cannot_pass_for_a_note():
-    assert closings.format_operator_note("Ada: ops", "rang up") == "Ada ops: rang up"
-    assert closings.format_operator_note("Ada", "") == "Ada"
+    assert resolutions.format_operator_note("Ada: ops", "rang up") == "Ada ops: rang up"
+    assert resolutions.format_operator_note("Ada", "") == "Ada"
 
 
 @pytest.mark.parametrize(("remark", "prepares"), [(ReasonCode.OPERATOR_EPOCH, True), (ReasonCode.LATE_RESULT, False)])
 def test_the_timeout_before_a_keeping_is_known_by_its_remark(remark, prepares):
     fence = Log(call()).say(replace(timeout(1), event_id=id_with(remark)))
-    assert closings.opens_operator_epoch(fence) == prepares
+    assert resolutions.opens_operator_epoch(fence) == prepares
 
 
 @pytest.mark.parametrize("by", [*FinishedBy, None])
@@ -162,7 +173,7 @@ def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
 
 @pytest.mark.parametrize("finishes", [True, False])
 def test_a_finishing_call_is_known_by_its_label_and_by_its_opening(finishes):
-    remark = right_to_start.format_start_window(30_000) + "\nfinish" * finishes
+    remark = start_election.format_start_window(30_000) + "\nfinish" * finishes
     opened = call(event_id=id_with(remark), labels={"~finish": "undo"} if finishes else {})
     assert finishing.is_finishing(opened.labels) == finishing.opens_finishing_call(Log().say(opened)) == finishes
 
@@ -236,16 +247,16 @@ def test_a_question_tells_the_state_of_a_call_and_changes_nothing():
 @pytest.mark.parametrize(
     ("why", "waited_ms", "later", "holder"),
     [
-        (right_to_start.format_start_window(30_000), 2_000, ["run/1"], "opening"),
-        (right_to_start.format_start_window(30_000), 2_001, ["other", "run/1", "run/2"], "run/1"),
-        (right_to_start.format_start_window(1_000), 501, ["other"], None),
+        (start_election.format_start_window(30_000), 2_000, ["run/1"], "opening"),
+        (start_election.format_start_window(30_000), 2_001, ["other", "run/1", "run/2"], "run/1"),
+        (start_election.format_start_window(1_000), 501, ["other"], None),
         ("", 60_000, ["run/1"], "opening"),
     ],
 )
 def test_the_right_to_start_is_of_a_prompt_opening_or_else_of_the_first_question(why, waited_ms, later, holder):
     opening = SimpleNamespace(event_id=id_with(why), decision_latency_ms=waited_ms)
     facts = [opening, *(SimpleNamespace(event_id=event_id, decision_latency_ms=0) for event_id in later)]
-    assert right_to_start.find_winning_event_id(facts) == (opening.event_id if holder == "opening" else holder)
+    assert start_election.find_winning_event_id(facts) == (opening.event_id if holder == "opening" else holder)
 
 
 # ---- relations ------------------------------------------------------------------------------------------------------

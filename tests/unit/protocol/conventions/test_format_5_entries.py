@@ -2,9 +2,9 @@
 
 import pytest
 
-from epochfence.protocol.conventions import fleet, ledgers
+from epochfence.protocol.conventions import ledgers, replica_coordination
 
-ALERTS, QUEUE = fleet.alert_ledger(ledgers.CallRef("7", 3)), fleet.queue_ledger("seat")
+ALERTS, QUEUE = replica_coordination.alert_ledger(ledgers.CallRef("7", 3)), replica_coordination.queue_ledger("seat")
 RECEIPTS = ledgers.receipts("shop/", "chat")
 
 
@@ -15,9 +15,9 @@ def test_the_names_never_change():
 @pytest.mark.parametrize(
     ("ledger", "entry", "fields"),
     [
-        (ALERTS, fleet.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
-        (QUEUE, fleet.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
-        (QUEUE, fleet.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
+        (ALERTS, replica_coordination.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
+        (QUEUE, replica_coordination.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
+        (QUEUE, replica_coordination.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
         (RECEIPTS, ledgers.TurnReceipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
         (
             RECEIPTS,

@@ -5,7 +5,8 @@ from hashlib import sha256
 
 import pytest
 
-from epochfence.protocol.conventions import holds, ledgers, tries
+from epochfence.protocol.conventions import attempts, holds, ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.holds import ForcedUndo, Holder, HoldRelease, LegacyWithheldMark, RepeatRequest
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
@@ -28,14 +29,13 @@ from epochfence.protocol.conventions.ledgers import (
     UndoLeaseEntry,
     to_label,
 )
-from epochfence.protocol.conventions.tries import AttemptOutcome, Attempts
 
 CALL, OTHER = CallRef("c", 7), CallRef("d", 9)
 CONVERSATION, RESOURCE, HOLDS = ledgers.conversation("trip"), ledgers.resource_claims("seat"), holds.ledger(CALL)
 ADDED, INNER, START = ledgers.history_additions("shop/", "trip"), ledgers.nested_calls("c@7"), ledgers.tool_start(CALL)
 UNDOS, TRIES, REACH, KEY = (
     ledgers.undo_leases(CALL),
-    tries.attempts_ledger(CALL),
+    attempts.attempts_ledger(CALL),
     ledgers.rollback_index("rollback/1"),
     ledgers.key_runs("key/k"),
 )

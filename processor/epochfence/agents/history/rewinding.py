@@ -1,0 +1,77 @@
+"""Find the point to rewind a conversation to, given the messages that the application keeps.
+
+A rewind undoes all calls after that point, as when a user edits a message. This module loads the conversation's ledger
+and its receipts (digests of finished turns); `placement` does the matching.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from epochfence.agents.history.missed_calls import MissedCallsReader
+from epochfence.agents.history.rewind_position import LoggedCall, LoggedConversation, RetainedHistory, find_history_end
+from epochfence.calls.bookmarks import Bookmark
+from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.conversations import count_seen_entries
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, ConversationEntry, TurnMark
+
+_UNKNOWN_END_MESSAGE = (
+    "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
+    "their tool calls, or pass no messages to undo every call. Or name the last call to keep: "
+    "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`. If turns "
+    "have ids, name the last turn to keep: `fence.rollback(conversation, after_turn=turn)`"
+)
+
+
+async def fetch_end_bookmark(
+    reader: MissedCallsReader, conversation: str, bookmark: str | None, history: RetainedHistory
+) -> str | None:
+    """Return a bookmark (ledger cursor) for the end of the history, or None if the ledger is empty.
+
+    Raises UsageError if the end cannot be determined.
+    """
+    call_log = reader.runtime.log
+    ledger = call_log.ledger(ledgers.conversation(conversation))
+    head = await ledger.require_head("a rewind")
+    if head.incarnation is None:
+        return None
+    receipt_ledger = call_log.ledger(ledgers.receipts(reader.agent, conversation))
+    receipts = [record.entry for record in await receipt_ledger.read_records(await receipt_ledger.fetch_head())]
+    calls = await reader.runtime.calls_of(conversation)
+    entries = await ledger.read_records(head)
+    logged = LoggedConversation(
+        calls=_collect_model_calls(entries, reader.agent),
+        receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
+        effect_positions=[call.number for call in calls if call.may_stand and call.entry.get("path")],
+        has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
+    )
+    if bookmark is not None:
+        history = replace(history, bookmark_position=count_seen_entries(bookmark, head))
+    end = find_history_end(history, logged)
+    if end is None:
+        raise UsageError(_UNKNOWN_END_MESSAGE)
+    return Bookmark(end).format(head)
+
+
+def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedCall]:
+    """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
+    calls: dict[tuple[str, str], LoggedCall] = {}
+    for record in entries:
+        entry = record.entry
+        if (
+            isinstance(entry, CallRequested | CallReported)
+            and entry.agent == agent
+            and entry.metadata
+            and "path" in entry.metadata
+        ):
+            site_id, tool_call_id, name = entry.metadata["path"][0]
+            call = LoggedCall(
+                position=record.number,
+                call_id=entry.call_id,
+                model_call_id=site_id or entry.call_id,
+                tool_call_key=(tool_call_id, name),
+                turn_key=entry.metadata.get("turn"),
+            )
+            calls.setdefault((site_id, entry.call_id), call)
+    return list(calls.values())

@@ -1,0 +1,279 @@
+"""Serialize a tool's `no_effect` exception, so that a retry of the call can raise it again.
+
+`no_effect` declares the exceptions that prove a call did nothing. The restored exception has the same class, attributes
+and HTTP status. Since exceptions can echo secrets, what is logged depends on the call's unlogged arguments:
+
+| unlogged arguments | exception from the tool's author | exception from a backend library |
+|---|---|---|
+| none | everything | everything but credentials |
+| a client object | everything but credentials and the client's strings | numbers and error codes |
+| a data value | the class | the class and the status |
+
+Older releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
+from epochfence.agents.tool_errors.stored_responses import StoredMapping, restore_response, serialize_response
+from epochfence.agents.values.serialization import Shape, needs_annotation, pack_value, unpack_value
+from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.declaration import ErrorMatcher
+from epochfence.clients.tool_errors.messages import (
+    format_refusal_reason,
+    is_withheld,
+    may_leak_unlogged_value,
+    safe_str,
+)
+from epochfence.clients.tool_errors.responses import extract_http_response
+from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
+from epochfence.clients.tool_errors.user_code import is_raised_by_user, is_user_class
+from epochfence.text.secret_masking import mask_credentials
+
+_OS_ERROR_FIELDS = ("errno", "strerror", "filename")
+_MAX_FIELD_BYTES = 16_384
+"""Larger fields are dropped. If the log rejected the error as oversized, the call's outcome would be unknown."""
+
+
+def serialize_error(
+    error: BaseException, declared: tuple[ErrorMatcher, ...], *, logs_messages: bool = True, clients: Iterable[Any] = ()
+) -> dict[str, Any]:
+    """Convert an exception to JSON.
+
+    `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
+    library messages. `clients` are the unlogged arguments.
+    """
+    base = next(
+        (matcher for matcher in declared if isinstance(matcher, type) and isinstance(error, matcher)), type(error)
+    )
+    stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
+    is_backend_error = _is_backend_error(error)
+    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
+        return stored | _serialize_status_only(error)
+
+    response = extract_http_response(error)
+    mask = Mask(headers=None if response is None else response.headers)
+    if is_withheld(error):
+        mask = replace(mask, fragments=collect_secret_fragments(clients), text_policy=_choose_text_policy(error))
+    else:
+        stored["message"] = format_error_for_model(error)
+    stored |= _serialize_simple_fields(error, mask if is_backend_error or is_withheld(error) else None)
+    return stored | _serialize_object_fields(error, mask, logs_messages=logs_messages)
+
+
+def format_error_for_model(error: BaseException) -> str:
+    """Return the tool author's own message, or the reason extracted from a library's exception."""
+    message = safe_str(error)[:_MAX_FIELD_BYTES]
+    if not _is_backend_error(error):
+        return message
+    if error.__cause__ is None or not is_raised_by_user(error):
+        return format_refusal_reason(error)
+    if classify(error).is_last_request_refused:
+        return f"{mask_credentials(message)} ({format_refusal_reason(error.__cause__)})"
+    return mask_credentials(message)
+
+
+def format_refusal(error: BaseException | None) -> str:
+    """Return the backend's reason for refusing a request, or "" if the error is not a refusal."""
+    return format_error_for_model(error) if error is not None and classify(error).is_last_request_refused else ""
+
+
+def _is_backend_error(error: BaseException) -> bool:
+    """Return whether this is a library's exception class that describes a failed request."""
+    kind, response = classify(error)
+    is_request_error = response is not None or kind is not ErrorKind.UNKNOWN
+    return is_request_error and not is_user_class(type(error))
+
+
+def _choose_text_policy(error: BaseException) -> TextPolicy:
+    """Choose how much text to log when the call has an unlogged client.
+
+    Fields set by the tool's author are trusted. A backend may echo anything, so only its codes are logged. Built-in
+    exceptions have just a free-form message, which is reduced to ordinary words.
+    """
+    if is_user_class(type(error)):
+        return "all"
+    if not is_raised_by_user(error) or extract_http_response(error) is not None:
+        return "codes"
+    return "words" if get_top_package(type(error)) == "builtins" else "all"
+
+
+def _serialize_class(error: BaseException) -> dict[str, Any]:
+    """Record the class and its bases. botocore creates classes lazily, so another process may have only the bases."""
+    cls = type(error)
+    names: dict[str, Any] = {"class": cls.__qualname__, "module": cls.__module__}
+    bases = [
+        [base.__module__, base.__qualname__]
+        for base in cls.__mro__[1:]
+        if get_top_package(base) == get_top_package(cls)
+    ]
+    if bases and _is_backend_error(error):
+        names["bases"] = bases
+    return names
+
+
+def _get_fields(error: BaseException) -> dict[str, Any]:
+    os_fields = {name: getattr(error, name) for name in _OS_ERROR_FIELDS if isinstance(error, OSError)}
+    return {name: value for name, value in (get_attributes(error) | os_fields).items() if not name.startswith("__")}
+
+
+def _serialize_status_only(error: BaseException) -> dict[str, Any]:
+    response = serialize_response(error, None)
+    if response is None:
+        return {}
+    status = response["status"]
+    names = [name for name, value in _get_fields(error).items() if isinstance(value, int) and value == status]
+    return {"response": response, "fields": dict.fromkeys(names, (status, None))}
+
+
+def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
+    """Serialize `args` and the attributes that can be restored without a custom class."""
+    args, shape = _try_pack(list(error.args), mask) or _try_pack([format_error_for_model(error)], mask) or ([], None)
+    parts = {name: _try_pack(value, mask, name) for name, value in _get_fields(error).items()}
+    fields = {name: part for name, part in parts.items() if part is not None and not needs_annotation(part[1])}
+    return {"args": args, "shape": shape, "fields": fields}
+
+
+def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages: bool) -> dict[str, Any]:
+    """Serialize the response, and attributes that hold an enum, a model, a Stripe object or another exception."""
+    objects: dict[str, Any] = {}
+    for name, value in _get_fields(error).items():
+        if isinstance(value, BaseException):
+            if logs_messages:
+                nested_mask = replace(mask, text_policy="codes" if is_withheld(error) else "all")
+                nested = _serialize_class(value) | _serialize_simple_fields(value, nested_mask)
+                objects[name] = {"error": nested | {"response": serialize_response(value, nested_mask)}}
+        elif "stripe.StripeObject" in get_mro_names(value):
+            if record := _try_pack(value.to_dict(), mask):
+                objects[name] = {"record": record[0]}
+        elif (packed_value := _try_pack(value, None)) and needs_annotation(packed_value[1]):
+            exact = _try_pack(value, mask, name, exact=True)
+            if exact is not None and not needs_annotation(exact[1]):
+                objects[name] = {"value": exact}
+    parts = {"objects": objects, "response": serialize_response(error, mask if logs_messages else None)}
+    return {name: part for name, part in parts.items() if part}
+
+
+def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> tuple[Any, Shape] | None:
+    # Do not consume a stream that the caller may still read, such as the body of a urllib error.
+    if isinstance(value, Iterator):
+        return None
+    with suppress(NoBodyError, RecursionError):
+        form, shape = pack_value(value if mask is None else mask.apply(value, name), exact=exact)
+        if mask is not None and (exact or needs_annotation(shape)):
+            # Strings inside custom objects can be masked only after packing.
+            form = mask.apply(form, name)
+        if len(as_bytes([form, shape])) <= _MAX_FIELD_BYTES:
+            return form, shape
+    return None
+
+
+# ---- deserialization -------------------------------------------------------------------------------------------------
+
+
+def deserialize_error(stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]) -> BaseException | None:
+    """Restore a logged exception. Return None if its class is no longer declared or loaded."""
+    for cls in _iter_candidate_classes(stored, declared):
+        with suppress(Exception):  # the class needs an object that the log does not have
+            error = _instantiate(cls, stored)
+            if is_user_class(cls) or _is_printable(error):
+                return error
+            return _instantiate(_get_printable_subclass(cls), stored)
+    return None
+
+
+def _iter_candidate_classes(
+    stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]
+) -> Iterator[type[BaseException]]:
+    """Yield the classes to try, best match first. Names from the log are never imported."""
+    bases = [matcher for matcher in declared if isinstance(matcher, type) and matcher.__name__ == stored.get("error")]
+    subclasses = dict.fromkeys(cls for base in bases for cls in _iter_subclasses(base))
+    same_name = [cls for cls in subclasses if cls.__qualname__ == stored.get("class")]
+    has_predicate = not all(isinstance(matcher, type) for matcher in declared)
+    yield from _merge_botocore_classes([cls for cls in same_name if cls.__module__ == stored.get("module")])
+    if has_predicate:
+        yield from _find_loaded([stored.get("module"), stored.get("class")])
+    # Match by name alone if a deploy moved the class and the name is unambiguous, or if an old record has no module.
+    if "module" not in stored or len({cls.__module__ for cls in same_name}) == 1:
+        yield from _merge_botocore_classes(same_name)
+    yield from bases
+    if has_predicate:
+        yield from _iter_loaded_classes(stored)
+
+
+def _iter_loaded_classes(stored: dict[str, Any]) -> Iterator[type[BaseException]]:
+    for name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
+        yield from _find_loaded(name)
+
+
+def _find_loaded(name: list[Any]) -> list[type[BaseException]]:
+    return _merge_botocore_classes(
+        [cls for cls in _iter_subclasses(Exception) if [cls.__module__, cls.__qualname__] == name]
+    )
+
+
+def _merge_botocore_classes(same_name: list[type[BaseException]]) -> list[type[BaseException]]:
+    """Combine botocore's per-session, per-service classes into one subclass, so that `except` matches any of them."""
+    if len(same_name) > 1 and all(cls.__module__ == "botocore.errorfactory" for cls in same_name):
+        return [_get_printable_subclass(*same_name)]
+    return same_name
+
+
+class _PrintableMixin:
+    """Overrides a library's `__str__` and `__repr__`, which may need attributes that were not logged."""
+
+    __str__ = BaseException.__str__
+    __repr__ = BaseException.__repr__
+
+
+def _create_printable_subclass(*classes: type[BaseException]) -> type[BaseException]:
+    first = classes[0]
+    return type(first.__name__, (_PrintableMixin, *classes), {"__module__": first.__module__})
+
+
+_get_printable_subclass: Callable[..., type[BaseException]] = cache(_create_printable_subclass)
+
+
+def _is_printable(error: BaseException) -> bool:
+    with suppress(Exception):
+        str(error)
+        repr(error)
+        return True
+    return False
+
+
+def _instantiate(cls: type[BaseException], stored: dict[str, Any]) -> BaseException:
+    args = unpack_value(stored["args"], stored.get("shape"))
+    error = cls.__new__(cls, *args)
+    object.__setattr__(error, "args", tuple(args))  # also for a frozen dataclass
+    for name, (form, shape) in stored.get("fields", {}).items():
+        if form is not None or name not in _OS_ERROR_FIELDS:
+            with suppress(AttributeError):
+                object.__setattr__(error, name, unpack_value(form, shape))
+    for name, part in stored.get("objects", {}).items():
+        with suppress(Exception):  # the field's class no longer exists
+            object.__setattr__(error, name, _deserialize_object(part))
+    if stored.get("response"):
+        with suppress(Exception):  # another version of the library
+            restore_response(error, stored["response"])
+    return error
+
+
+def _deserialize_object(part: dict[str, Any]) -> Any:
+    if "error" in part:
+        return _instantiate(next(_iter_loaded_classes(part["error"])), part["error"])
+    if "record" in part:
+        return StoredMapping(part["record"])
+    return unpack_value(*part["value"])
+
+
+def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
+    if _PrintableMixin not in cls.__bases__:
+        yield cls
+        for subclass in cls.__subclasses__():
+            yield from _iter_subclasses(subclass)

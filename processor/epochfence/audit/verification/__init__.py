@@ -1,0 +1,1 @@
+"""Verifies a log by replaying it. Start at `prove` in `verifier.py`."""

@@ -1,0 +1,429 @@
+"""The result types of `epochfence audit verify`.
+
+A `Proof` is the verification report. It collects a `Finding` for each fault, and derives from them whether each of the
+guarantees in `CLAIMS` holds.
+
+The *fold* is the pure function that decides each event. The *chain* is a running hash over decisions and inputs, stored
+in the checkpoint that ends each transaction. In messages, an *answer* is the result of a tool or a compensation.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields
+from enum import StrEnum
+from typing import Any, Literal, NamedTuple
+
+from epochfence.audit.verification.undo_order import UndoCall
+from epochfence.log.interface import TopicFacts
+from epochfence.protocol.decisions import Chain, Decision, Dispatch
+from epochfence.protocol.events import Input
+
+# ---- field differences -----------------------------------------------------------------------------------------------
+
+
+_MAX_VALUE_CHARS = 200
+_NESTED_FIELDS: dict[type, tuple[str, ...]] = {
+    Dispatch: tuple(field.name for field in fields(Dispatch)),
+    Input: tuple(field.name for field in fields(Input)),
+    Chain: Chain._fields,
+}
+
+
+class FieldDifference(NamedTuple):
+    """A field that differs, with both values as text."""
+
+    field: str
+    logged: str
+    computed: str
+
+
+def find_first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
+    """Return the first field that differs, descending into nested records. At least one must differ."""
+    name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
+    logged_value = getattr(logged, name)
+    computed_value = getattr(computed, name)
+    for nested_type, nested_names in _NESTED_FIELDS.items():
+        if isinstance(logged_value, nested_type) and isinstance(computed_value, nested_type):
+            nested = find_first_difference(nested_names, logged_value, computed_value)
+            return nested._replace(field=f"{name}.{nested.field}")
+    return describe_difference(name, logged_value, computed_value)
+
+
+def describe_difference(name: str, logged: object, computed: object) -> FieldDifference:
+    """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
+    logged_text = format_field_value(name, logged)
+    computed_text = format_field_value(name, computed)
+    return FieldDifference(
+        name, logged_text, f"other {computed_text}" if logged_text == computed_text else computed_text
+    )
+
+
+def format_field_value(name: str, value: Any) -> str:
+    """Format a value briefly. Payloads are shown only by their length."""
+    if value is None:
+        return "null"
+    if isinstance(value, bytes):
+        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
+        if is_hash:
+            return value.hex()
+        return f"{len(value)} bytes"
+    if isinstance(value, Dispatch):
+        return f"{value.action} of epoch {value.epoch}"
+    text = str(value)
+    if len(text) <= _MAX_VALUE_CHARS:
+        return text
+    return f"{text[:_MAX_VALUE_CHARS]}…"
+
+
+# ---- findings ---------------------------------------------------------------------------------------------------
+
+
+MAX_FINDINGS = 1_000
+"""Further findings are only counted, so that a badly corrupted log does not exhaust memory."""
+
+
+class FindingKind(StrEnum):
+    """The kind of a fault."""
+
+    NOT_A_DECISION = "NOT_A_DECISION"
+    """A record of `decisions` does not decode, or its key is not its call_id."""
+    SEQ_GAP = "SEQ_GAP"
+    """A decision is missing, duplicated or out of order."""
+    CALL_SEQ_GAP = "CALL_SEQ_GAP"
+    """A decision is missing, duplicated or out of order within one call."""
+    UNDECIDED_INPUT = "UNDECIDED_INPUT"
+    """An input record has no decision. At the end of a live log, this counts as lag instead."""
+    DOUBLE_DECISION = "DOUBLE_DECISION"
+    """An input record was decided twice, or out of order."""
+    MISSING_INPUT = "MISSING_INPUT"
+    """A decision refers to an input record that does not exist or has a different timestamp."""
+    DECISIONS_CHAIN = "DECISIONS_CHAIN"
+    """The chain over the decisions breaks. One was lost, added, moved or edited."""
+    INPUTS_CHAIN = "INPUTS_CHAIN"
+    """The chain over the inputs breaks. One was changed after its decision."""
+    HEAD = "HEAD"
+    """The chain does not end at the value in the export's manifest."""
+    CHECKPOINT = "CHECKPOINT"
+    """A checkpoint contradicts the decisions before it, or the topics."""
+    TORN_TRANSACTION = "TORN_TRANSACTION"
+    """No longer reported. Decisions without a checkpoint are listed in `Proof.void`."""
+    REFOLD = "REFOLD"
+    """Replaying an input gives a different decision. Only the first difference per call is reported."""
+    SECOND_COMMIT = "SECOND_COMMIT"
+    """A call committed twice, or its committed epoch changed."""
+    STALE_ACCEPTED = "STALE_ACCEPTED"
+    """A result with a stale fence token was accepted, or rejected without a reason."""
+    UNRELEASED_ACCEPTED = "UNRELEASED_ACCEPTED"
+    """A result was accepted for work that was never dispatched."""
+    ANSWERED_EARLY = "ANSWERED_EARLY"
+    """An accepted result predates its dispatch: the client did not wait, or the brokers' clocks are skewed."""
+    TABLE = "TABLE"
+    """`epoch-table` differs from the fold's result, or has a checkpoint that no decision has."""
+    SNAPSHOT = "SNAPSHOT"
+    """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
+    UNDONE_EARLY = "UNDONE_EARLY"
+    """An undo started before the undo of a newer call had finished, or the brokers' clocks are skewed."""
+    UNDONE_TWICE = "UNDONE_TWICE"
+    """The same successful call was rolled back twice."""
+
+
+CLIENT_FAULTS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})
+"""Findings caused by clients. Any other kind is a *contradiction*: the log itself is inconsistent."""
+
+
+class Finding(NamedTuple):
+    """A fault and its location. `detail` never contains payloads or arguments."""
+
+    kind: FindingKind
+    topic: str
+    partition: int
+    offset: int | None
+    call_id: str | None
+    detail: str
+    seq: int | None = None
+    field: str | None = None
+    """The field that differs, if any. `logged` and `computed` are its two values."""
+    logged: str | None = None
+    computed: str | None = None
+
+    def __str__(self) -> str:
+        offset = "" if self.offset is None else f"@{self.offset}"
+        seq = "" if self.seq is None else f"seq {self.seq}"
+        call = ""
+        if self.call_id is not None:
+            call = f"call {self.call_id!r}"
+        context = ""
+        if seq or call:
+            context = f" ({', '.join(filter(None, (call, seq)))})"
+        return f"{self.kind} {self.topic}[{self.partition}]{offset}{context}: {self.detail}"
+
+
+class ProofClaim(NamedTuple):
+    """A guarantee that holds unless there is a finding of a kind in `broken_by`."""
+
+    text: str
+    broken_by: frozenset[FindingKind]
+
+
+_K = FindingKind
+CLAIMS = (
+    ProofClaim(
+        "each input record has exactly one decision",
+        frozenset({_K.UNDECIDED_INPUT, _K.DOUBLE_DECISION, _K.MISSING_INPUT, _K.NOT_A_DECISION}),
+    ),
+    ProofClaim(
+        "seq has no gap, nor has call_seq within a call",
+        frozenset({_K.SEQ_GAP, _K.CALL_SEQ_GAP, _K.TORN_TRANSACTION}),
+    ),
+    ProofClaim(
+        "the chain over decisions and inputs holds, recomputed from their bytes",
+        frozenset({_K.DECISIONS_CHAIN, _K.INPUTS_CHAIN, _K.HEAD, _K.CHECKPOINT}),
+    ),
+    ProofClaim("the fold, run again over the inputs, repeats every decision", frozenset({_K.REFOLD})),
+    ProofClaim("no call has two commits", frozenset({_K.SECOND_COMMIT})),
+    ProofClaim(
+        "every answer from an epoch that was not live is rejected, with a reason", frozenset({_K.STALE_ACCEPTED})
+    ),
+    ProofClaim(
+        "every accepted answer was released by a decision committed before it",
+        frozenset({_K.UNRELEASED_ACCEPTED, _K.ANSWERED_EARLY}),
+    ),
+    ProofClaim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE, _K.SNAPSHOT})),
+    ProofClaim(
+        "succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})
+    ),
+)
+"""Every `FindingKind` breaks one of these claims."""
+
+
+CHECKS_NEEDING_INPUTS = frozenset(
+    {
+        _K.MISSING_INPUT,
+        _K.INPUTS_CHAIN,
+        _K.REFOLD,
+        _K.STALE_ACCEPTED,
+        _K.UNRELEASED_ACCEPTED,
+        _K.ANSWERED_EARLY,
+        _K.TABLE,
+        _K.UNDONE_EARLY,
+        _K.UNDONE_TWICE,
+    }
+)
+
+
+class ParametersStated(NamedTuple):
+    """A change of processor parameters, recorded in a checkpoint. The chain does not cover it."""
+
+    partition: int
+    seq: int
+    """The new parameters apply after this seq."""
+    retention_ms: int
+    max_body_bytes: int
+
+
+class VoidDecisions(NamedTuple):
+    """Invalid decisions left behind by a delayed transaction commit or abort. Their inputs were decided again."""
+
+    partition: int
+    first_offset: int
+    last_offset: int
+    first_seq: int
+    last_seq: int
+    decisions: int
+
+    def __str__(self) -> str:
+        return (
+            f"decisions[{self.partition}] from offset {self.first_offset} to {self.last_offset}: {self.decisions:,} "
+            f"decisions, seq {self.first_seq} to {self.last_seq}, which no checkpoint seals"
+        )
+
+
+class ChainHead(NamedTuple):
+    """The latest hashes of a partition's chain. Store them outside the log to detect a rewritten topic."""
+
+    partition: int
+    seq: int
+    decisions: str
+    inputs: str
+
+
+COUNTER_NAMES = (
+    "decisions",
+    "inputs",
+    "transactions",
+    "calls",
+    "commits",
+    "rejections",
+    "late_answers",
+    "orphaned_effects",
+    "dispatches",
+)
+
+
+@dataclass
+class Proof:
+    """The report of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
+
+    prefix: str
+    counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTER_NAMES, 0)))
+    findings: list[Finding] = field(default_factory=list)
+    contradiction: Finding | None = None
+    """The first finding that is not in CLIENT_FAULTS."""
+    findings_by_kind: Counter[FindingKind] = field(default_factory=Counter)
+    """Counts all findings, including those beyond the cap."""
+    heads: list[ChainHead] = field(default_factory=list)
+    """One for each partition that has a decision."""
+    refolded: int = 0
+    """The number of decisions replayed."""
+    table_calls: int = 0
+    """Records of the epoch table that were compared."""
+    undecided: int = 0
+    """Input records after the last checkpoint. If the log is in use, they are lag."""
+    departures: int = 0
+    """The number of inputs that were decided out of broker timestamp order."""
+    largest_departure_ms: int = 0
+    parameter_changes: list[ParametersStated] = field(default_factory=list)
+    unverified: list[str] = field(default_factory=list)
+    """One sentence for each part that could not be verified."""
+    partly: set[FindingKind] = field(default_factory=set)
+    """The checks that could cover only part of the log."""
+    void: list[VoidDecisions] = field(default_factory=list)
+    undos: list[UndoCall] = field(default_factory=list, repr=False)
+    """Working state for the undo order check, cleared once all partitions are read."""
+
+    @property
+    def holds(self) -> bool:
+        """Whether there are no findings."""
+        return not self.findings_by_kind
+
+    @property
+    def complete(self) -> bool:
+        """Whether everything could be verified."""
+        return not self.unverified
+
+    @property
+    def contradictions(self) -> int:
+        """The number of findings, excluding CLIENT_FAULTS."""
+        return self.findings_by_kind.total() - sum(self.findings_by_kind[kind] for kind in CLIENT_FAULTS)
+
+    def add(self, finding: Finding) -> None:
+        """Add a finding."""
+        self.findings_by_kind[finding.kind] += 1
+        if self.contradiction is None and finding.kind not in CLIENT_FAULTS:
+            self.contradiction = finding
+        if len(self.findings) < MAX_FINDINGS:
+            self.findings.append(finding)
+
+    def note_parameters(self, stated: ParametersStated) -> None:
+        """Add a change of parameters."""
+        if len(self.parameter_changes) < MAX_FINDINGS:
+            self.parameter_changes.append(stated)
+
+    def note_void(self, void: VoidDecisions) -> None:
+        """Add void decisions."""
+        self.counts["void_decisions"] += void.decisions
+        if len(self.void) < MAX_FINDINGS:
+            self.void.append(void)
+
+    def add_all(self, other: "Proof") -> None:
+        """Merge in the report for other partitions."""
+        self.counts.update(other.counts)
+        self.findings_by_kind.update(other.findings_by_kind)
+        self.findings += other.findings[: MAX_FINDINGS - len(self.findings)]
+        self.contradiction = self.contradiction or other.contradiction
+        self.heads += other.heads
+        self.refolded += other.refolded
+        self.table_calls += other.table_calls
+        self.undecided += other.undecided
+        self.departures += other.departures
+        self.largest_departure_ms = max(self.largest_departure_ms, other.largest_departure_ms)
+        self.parameter_changes += other.parameter_changes[: MAX_FINDINGS - len(self.parameter_changes)]
+        self.void += other.void[: MAX_FINDINGS - len(self.void)]
+        self.unverified += other.unverified
+        self.partly |= other.partly
+        self.undos += other.undos
+
+    def bears_out(self, claim: ProofClaim) -> bool:
+        """Whether the claim is true for this log."""
+        return not claim.broken_by & self.findings_by_kind.keys()
+
+    def verdict_on(self, claim: ProofClaim) -> Literal["yes", "part", "NO"]:
+        """The verdict on a claim. `part` means true as far as it could be verified."""
+        if not self.bears_out(claim):
+            return "NO"
+        if claim.broken_by & self.partly:
+            return "part"
+        return "yes"
+
+    def to_json(self) -> dict[str, Any]:
+        """The proof as JSON data."""
+        return {
+            "prefix": self.prefix,
+            "holds": self.holds,
+            "contradicts_itself": self.contradiction is not None,
+            "complete": self.complete,
+            "unverified": self.unverified,
+            "void": [void._asdict() for void in self.void],
+            "counts": dict(self.counts),
+            "refolded": self.refolded,
+            "table_calls": self.table_calls,
+            "undecided": self.undecided,
+            "out_of_broker_order": {"decisions": self.departures, "largest_ms": self.largest_departure_ms},
+            "parameter_changes": [change._asdict() for change in self.parameter_changes],
+            "claims": [
+                {"claim": claim.text, "holds": self.bears_out(claim), "wholly": self.verdict_on(claim) != "part"}
+                for claim in CLAIMS
+            ],
+            "findings": [{**finding._asdict(), "kind": str(finding.kind)} for finding in self.findings],
+            "findings_by_kind": {str(kind): count for kind, count in self.findings_by_kind.items()},
+            "chain": [head._asdict() for head in self.heads],
+        }
+
+
+class FindingReporter:
+    """Adds findings about one partition to a proof."""
+
+    def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
+        self._proof = proof
+        self._topic_metadata = topic_metadata
+        self._partition = partition
+
+    def report_decision(
+        self,
+        kind: FindingKind,
+        offset: int | None,
+        decision: Decision | None,
+        detail: str,
+        field: str | None = None,
+        logged: str | None = None,
+        computed: str | None = None,
+    ) -> None:
+        """Report a fault in a record of `decisions`, or in the whole topic."""
+        topic = self._topic_metadata.decisions_topic
+        if decision is None:
+            call_id = None
+            seq = None
+        else:
+            call_id = decision.call_id
+            seq = decision.seq
+        self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
+
+    def report_table(
+        self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
+    ) -> None:
+        """Report a fault in the epoch table."""
+        values: tuple[str | None, str | None, str | None] = (None, None, None)
+        if field is not None:
+            values = describe_difference(field, logged, computed)
+        self._proof.add(
+            Finding(
+                FindingKind.TABLE,
+                self._topic_metadata.table_topic,
+                self._partition,
+                None,
+                call_id,
+                detail,
+                None,
+                *values,
+            )
+        )

@@ -1,0 +1,86 @@
+"""Stores the state of a call's attempts in a ledger (an append-only list in the log) that all replicas share.
+
+Each entry holds the complete state and is appended with an expected entry count, so every write is a compare-and-set.
+The state transitions are in `rules`.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, TypedLedger
+from epochfence.calls.finishing import rules
+from epochfence.compat.calls.undo_barrier import set_undo_barrier
+from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
+from epochfence.protocol.conventions.ledgers import CallRef
+
+MAX_START_DELAY_MS = 1_000
+"""A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
+
+
+class AttemptSnapshot(NamedTuple):
+    """The attempt state, with the entry count that serves as its version."""
+
+    attempts: Attempts
+    entry_count: int
+
+
+def initial_attempts(opened_ms: int, timeout_ms: int) -> Attempts:
+    """Return the state implied by an empty ledger: the first attempt holds the lease."""
+    return Attempts(lease_until_ms=opened_ms + MAX_START_DELAY_MS + timeout_ms)
+
+
+async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> AttemptOutcome | None:
+    """Read the final outcome of a call's attempts, or None if it is still undecided."""
+    stored = await call_log.ledger(attempts_ledger(call_ref)).fetch_newest_entry()
+    if stored is None:
+        return None
+    return stored.outcome
+
+
+class AttemptLedger:
+    """The attempt ledger of one call. `initial` is its state while empty. Methods can raise ClusterError."""
+
+    def __init__(self, call_log: CallLog, call_ref: CallRef, initial: Attempts, *, finishes: bool = True) -> None:
+        self._call_log = call_log
+        self._call_ref = call_ref
+        self.initial = initial
+        self.finishes = finishes
+        """Whether the tool has `in_doubt="finish"`. Other tools get one attempt if the log has no ledger support."""
+
+    @property
+    def _ledger(self) -> TypedLedger[Attempts]:
+        return self._call_log.ledger(attempts_ledger(self._call_ref))
+
+    async def read(self) -> AttemptSnapshot:
+        newest = await self._ledger.read_newest_record(await self._ledger.fetch_head())
+        if newest is None:
+            return AttemptSnapshot(self.initial, 0)
+        # A writer that did not know the timeout stores this placeholder for the implicit first lease.
+        if newest.entry.lease_until_ms == IMPLICIT_FIRST_LEASE:
+            return AttemptSnapshot(replace(newest.entry, lease_until_ms=self.initial.lease_until_ms), newest.number)
+        return AttemptSnapshot(newest.entry, newest.number)
+
+    async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Attempts) -> bool:
+        """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
+        stored = updated
+        if self.finishes and not snapshot.entry_count and not await set_undo_barrier(self._call_log, self._call_ref):
+            # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
+            stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
+        keep_ms = UNDO_KEEP_MS if self.finishes else self._call_log.open_call_keep_ms
+        head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
+        return head is not None and head.accepted and stored == updated
+
+    async def update(self, transition: Callable[[Attempts], Attempts]) -> Attempts:
+        """Apply `transition` to the latest state, retrying on conflict, and return the new state."""
+        while True:
+            snapshot = await self.read()
+            updated = transition(snapshot.attempts)
+            if updated == snapshot.attempts or await self.compare_and_set(snapshot, updated):
+                return updated
+            if not self.finishes and not self._call_log.has_ledgers:
+                return updated
+
+    async def set_outcome(self, outcome: AttemptOutcome) -> Attempts:
+        """Propose a final outcome and return the resulting state, in which an earlier outcome may have won."""
+        return await self.update(lambda state: rules.set_outcome(state, outcome))

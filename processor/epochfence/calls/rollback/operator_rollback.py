@@ -1,0 +1,393 @@
+"""Implements `epochfence undo`: previews a rollback, submits it, and reports its progress.
+
+The CLI process does not have the tools' undo functions. It stores the request in the log and watches while a running
+agent or proxy carries it out.
+
+A *keyed* call can be shared by several parent calls, each of which *holds* it. A rollback undoes it only with its last
+holder.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from datetime import datetime
+from enum import Enum, StrEnum, auto
+from typing import NamedTuple
+
+from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
+from epochfence.calls.rollback.execution import RollbackExecutor
+from epochfence.calls.rollback.plan import (
+    LoadedCall,
+    MissingCall,
+    PlanInputs,
+    RollbackCandidate,
+    RollbackScope,
+    ScopeKind,
+    UndoStep,
+    build_replaced_steps,
+)
+from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
+from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
+from epochfence.clients.cluster_retries import retry_delays_s
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.holds import OPENER
+from epochfence.protocol.conventions.ledgers import CallRequested
+from epochfence.protocol.conventions.relations import is_undo, to_undo_id
+
+_PICKUP_TIMEOUT_S = 10.0
+"""If no undo starts within this time, assume that no running process has the tool."""
+
+
+class UndoProgress(StrEnum):
+    TO_UNDO = "to undo"
+    UNDONE = "undone"
+    BEING_UNDONE = "being undone"
+    WAITING = "waits"
+    ESCALATED = "needs a person"
+    CANNOT_UNDO = "cannot be undone"
+
+
+TO_UNDO, UNDONE, CANNOT_UNDO, ESCALATED = (
+    UndoProgress.TO_UNDO,
+    UndoProgress.UNDONE,
+    UndoProgress.CANNOT_UNDO,
+    UndoProgress.ESCALATED,
+)
+UNFINISHED = (UndoProgress.WAITING, UndoProgress.BEING_UNDONE, UndoProgress.ESCALATED)
+"""States in which an undo has been requested and still blocks the undos of older calls."""
+
+NO_PROCESS = "no process has begun the undo. It is on record for the next agent or proxy that starts"
+LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
+NO_TOOL = "no running agent has its tool. The undo is on record for the next one that has"
+_UNDO_NOT_SUCCEEDED = "its undo has not succeeded"
+_PARTIAL_UNDO_HINT = "The rest is undone, and then it needs a person"
+
+
+class UndoStatusLine(NamedTuple):
+    """One line of the command's output. The field names are also its JSON keys."""
+
+    call_id: str
+    tool: str
+    arguments: bytes | None
+    state: str
+    reason: str = ""
+
+
+class _Forecast(Enum):
+    """What is expected to happen to a planned step, given the current state of the log."""
+
+    WILL_UNDO = auto()
+    UNDONE = auto()
+    BLOCKED = auto()
+    BEING_UNDONE = auto()
+    UNDO_FAILING = auto()
+    NEEDS_RESOLVE = auto()
+    """An aborted call without an undo, which only `epochfence resolve` can close."""
+    RESOURCE_CHANGED = auto()
+    NESTED_CALL_BLOCKED = auto()
+    WAITING = auto()
+
+
+_STATUS_BY_FORECAST = {
+    _Forecast.WILL_UNDO: (TO_UNDO, ""),
+    _Forecast.UNDONE: (UNDONE, ""),
+    _Forecast.BEING_UNDONE: (TO_UNDO, "it is being undone already"),
+    _Forecast.UNDO_FAILING: (TO_UNDO, f"it needs a person: {_UNDO_NOT_SUCCEEDED}"),
+    _Forecast.NEEDS_RESOLVE: (
+        CANNOT_UNDO,
+        "no undo. It needs a person: `epochfence resolve` with --done or --keep closes it",
+    ),
+    _Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
+    _Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
+    _Forecast.WAITING: (TO_UNDO, "it waits for the undo of a later call"),
+}
+
+
+class _PreviewRow(NamedTuple):
+    """A planned step and its forecast. `undo` is the state of the call's compensation, if there is one."""
+
+    step: UndoStep
+    forecast: _Forecast
+    blocker: Blocker | None = None
+    undo: CallState | None = None
+
+    @property
+    def is_held(self) -> bool:
+        return self.blocker is not None and self.blocker.reason is NotUndoneReason.HELD
+
+    def to_line(self, state: UndoProgress | None = None, reason: str = "") -> UndoStatusLine:
+        """Build the output line. `state` and `reason` default to those of the forecast."""
+        if state is None:
+            state, reason = _STATUS_BY_FORECAST.get(self.forecast, (CANNOT_UNDO, str(self.blocker)))
+            if self.is_held:
+                reason += ". It is undone with its last holder. `epochfence undo` with its call_id undoes it at once"
+        listed, loaded = self.step.listed, self.step.loaded
+        if loaded is None:
+            return UndoStatusLine(listed.call_id, listed.tool, None, state, reason)
+        return UndoStatusLine(listed.call_id, loaded.call.tool, loaded.call.arguments, state, reason)
+
+
+class OperatorRollback:
+    """Usage: call `select_call` or `select_conversation`, then `preview`, then `apply`."""
+
+    def __init__(self, call_log: CallLog) -> None:
+        self._call_log = call_log
+        self._resources = Resources(call_log)
+        self._set_agent("")
+        self._scope = RollbackScope(ScopeKind.ROLLBACK)
+        self._range: RollbackRange | None = None
+        self._rows: dict[str, _PreviewRow] = {}
+        """The rows of the preview, by call_id."""
+
+    def _set_agent(self, agent: str) -> None:
+        """Act on behalf of the agent whose tool names have this prefix."""
+        open_calls = OpenCalls({})
+        self._executor = RollbackExecutor(self._call_log, agent, open_calls, lambda tool: True)
+        self._rollbacks = Rollbacks(self._call_log, agent, open_calls, self._executor)
+
+    async def select_call(self, call_id: str) -> None:
+        """Select one call, including its nested calls."""
+        if is_undo(call_id):
+            raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
+        self._scope = RollbackScope(
+            ScopeKind.ONE_CALL, listed=[RollbackCandidate(await self._executor.find_latest_run_id(call_id))]
+        )
+
+    async def select_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
+        """Select a conversation's calls. `agent` is required if several agents use this conversation id."""
+        ledger = self._call_log.ledger(ledgers.conversation(conversation))
+        entries = await ledger.read_records(await ledger.require_head("a rollback"))
+        agents = {record.entry.agent for record in entries if isinstance(record.entry, CallRequested)}
+        if agent is None and len(agents) > 1:
+            names = ", ".join(repr(name.removesuffix("/")) for name in sorted(agents))
+            raise UsageError(f"several agents have a conversation {conversation!r}: give --agent one of {names}")
+        self._set_agent(min(agents, default="") if agent is None else agent and f"{agent}/")
+        self._range = await self._rollbacks.select(conversation, after)
+        self._scope = await self._rollbacks.load_scope(self._range) or self._scope
+
+    async def complete_since(self) -> datetime | None:
+        """Return when the conversation's known history starts, if earlier calls may have expired."""
+        return None if self._range is None else await self._rollbacks.complete_since(self._range)
+
+    async def is_already_requested(self) -> bool:
+        return self._range is not None and await self._rollbacks.find_matching_rollback(self._range) is not None
+
+    # ---- preview -----------------------------------------------------------------------------------------------------
+
+    async def preview(self) -> list[UndoStatusLine]:
+        """List the selected calls that have or had an effect, newest first, without changing them.
+
+        A single call is followed by the keyed calls that it affects: those still held by others, and those undone with
+        it.
+        """
+        loader = PlanLoader(self._call_log, self._scope, is_preview=True)
+        steps = await loader.load_steps()
+        rows = await self._build_rows(steps)
+        self._rows = {row.step.listed.call_id: row for row in rows}
+        if self._range is not None:
+            rows += await self._build_rows(build_replaced_steps(self._scope, steps))
+            return [row.to_line() for row in rows]
+        target_row = self._rows.get(self._scope.listed[0].call_id)
+        if target_row is None:
+            return []
+        keyed_rows = [row for row in rows if row is not target_row and (row.is_held or row.step.parent_lineage is None)]
+        return [_build_single_call_line(target_row, rows, loader.inputs), *(row.to_line() for row in keyed_rows)]
+
+    async def _build_rows(self, steps: list[UndoStep]) -> list[_PreviewRow]:
+        """Forecast each step. An unfinished undo delays later steps, and a blocked nested call blocks its parent."""
+        rows = []
+        ids_to_undo = set[str]()
+        blocked_parents = set[str | None]()
+        is_waiting = False
+        for step in steps:
+            row = await self._build_row(step, ids_to_undo)
+            if step.loaded is not None and step.loaded.lineage in blocked_parents and row.to_line().state is TO_UNDO:
+                row = row._replace(forecast=_Forecast.NESTED_CALL_BLOCKED)
+            elif row.forecast is _Forecast.WILL_UNDO and is_waiting:
+                row = row._replace(forecast=_Forecast.WAITING)
+            is_waiting |= row.forecast in (_Forecast.BEING_UNDONE, _Forecast.UNDO_FAILING)
+            if row.to_line().state is not CANNOT_UNDO:
+                ids_to_undo.add(step.listed.call_id)
+            elif not row.is_held:
+                blocked_parents.add(step.parent_lineage)
+            rows.append(row)
+        return rows
+
+    async def _build_row(self, step: UndoStep, ids_to_undo: Collection[str]) -> _PreviewRow:
+        """Forecast one step. `ids_to_undo` are the newer calls that will be undone before it."""
+        if step.loaded is None or step.blocker is not None:
+            return _PreviewRow(step, _Forecast.BLOCKED, step.blocker)
+        undo = await self._fetch_undo_state(step.loaded)
+        if has_no_effect(undo):
+            forecast = _Forecast.UNDONE
+        elif isinstance(undo, Kept):
+            return _PreviewRow(step, _Forecast.BLOCKED, Blocker(NotUndoneReason.KEPT_BY_OPERATOR), undo)
+        elif has_no_undo(step.loaded.call):
+            forecast = _Forecast.NEEDS_RESOLVE if isinstance(undo, Escalated) else _Forecast.BLOCKED
+            return _PreviewRow(step, forecast, Blocker(NotUndoneReason.NO_UNDO), undo)
+        elif await self._resources.has_undo_conflict(to_call_ref(step.loaded.state), ids_to_undo):
+            forecast = _Forecast.RESOURCE_CHANGED
+        elif isinstance(undo, Escalated):
+            forecast = _Forecast.UNDO_FAILING
+        elif isinstance(undo, Compensating):
+            forecast = _Forecast.BEING_UNDONE
+        else:
+            forecast = _Forecast.WILL_UNDO
+        return _PreviewRow(step, forecast, None, undo)
+
+    async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
+        """Fetch the state of the compensation that removes the call's effect, or None if none was requested."""
+        state: CallState | None = loaded.state
+        if not isinstance(state, Committed):
+            state = await self._call_log.fetch_state(loaded.call.call_id)
+        if isinstance(state, Committed):
+            undo = await self._call_log.fetch_state(to_undo_id(state.call_id))
+            is_matching_undo = (
+                undo is not None and not isinstance(undo, Cancelled) and await self._call_log.is_undo_of(undo, state)
+            )
+            state = undo if is_matching_undo else None
+        return None if isinstance(state, Permit | Cancelled) else state
+
+    # ---- submitting and watching -------------------------------------------------------------------------------------
+
+    async def apply(self, lines: list[UndoStatusLine], wait_s: float) -> AsyncIterator[UndoStatusLine]:
+        """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
+        # An expired call whose id was reused has no row of its own.
+        previewed = dict.fromkeys(line.call_id for line in lines)
+        rollback_call_id, rows = await self._submit(
+            [self._rows[call_id] for call_id in previewed if call_id in self._rows]
+        )
+        blocking_state = None
+        for row in rows:
+            if row.forecast is _Forecast.RESOURCE_CHANGED:
+                hint = "The request is on record. It succeeds if that call is undone first, and else needs a person"
+                yield row.to_line(CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
+            elif row.forecast in (_Forecast.UNDONE, _Forecast.BLOCKED, _Forecast.NEEDS_RESOLVE):
+                yield row.to_line()
+            elif blocking_state is not None:
+                yield row.to_line(
+                    UndoProgress.WAITING,
+                    NO_PROCESS if blocking_state is UndoProgress.WAITING else "a later call is first",
+                )
+            else:
+                state, reason = await self._watch(row, rollback_call_id, wait_s)
+                if state in UNFINISHED:
+                    blocking_state = state
+                yield row.to_line(state, reason)
+
+    async def _submit(self, previewed: list[_PreviewRow]) -> tuple[str | None, list[_PreviewRow]]:
+        """Store the request. Return the rollback's call_id (None for a single call) and the rows to watch.
+
+        A rollback is planned here, because its calls might otherwise expire before an agent starts.
+        """
+        if self._range is None:
+            await self._executor.undo(self._scope.listed[0].call_id, wait=False)
+            return None, previewed
+        started = await self._rollbacks.find_matching_rollback(self._range)
+        if started is None:
+            started = await self._rollbacks.open(self._range, new_rollback_id())
+        scope = await self._rollbacks.load_scope(started.selection, started.call_id)
+        if scope is None:
+            return started.call_id, previewed
+        loader = PlanLoader(self._call_log, scope, is_preview=False)
+        steps = await loader.load_steps()
+        await loader.retention.renew(loader.inputs)
+        rows = []
+        for step in steps:
+            row = self._rows.get(step.listed.call_id)
+            if row is None or row.step.blocker != step.blocker:  # the log has changed since the preview
+                row = await self._build_row(step, self._rows)
+            rows.append(row)
+        planned_ids = {step.listed.call_id for step in steps}
+        already_undone = [
+            row._replace(forecast=_Forecast.UNDONE)
+            for row in previewed
+            if _was_undone_since_preview(row, planned_ids, loader.inputs)
+        ]
+        return started.call_id, already_undone + rows + await self._build_rows(build_replaced_steps(scope, steps))
+
+    async def _watch(self, row: _PreviewRow, rollback_call_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
+        """Poll a call's undo until it finishes or `wait_s` passes. Return (progress, reason)."""
+        assert row.step.loaded is not None
+        clock = asyncio.get_running_loop().time
+        started_s = clock()
+        lease_counts = set[int]()
+        for delay_s in retry_delays_s():
+            is_rollback_finished = rollback_call_id is not None and is_settled(
+                await self._call_log.fetch_state(rollback_call_id)
+            )
+            undo = await self._fetch_undo_state(row.step.loaded)
+            if has_no_effect(undo):
+                return UNDONE, ""
+            if isinstance(undo, Kept):
+                return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
+            if undo is None and is_rollback_finished:
+                return CANNOT_UNDO, LEFT_OUT
+            lease_count = await self._count_lease_entries(undo)
+            is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
+            if isinstance(undo, Escalated) and (is_rollback_finished or is_pickup_overdue or undo != row.undo):
+                # The condition above skips a refusal that predates this request, because the agent may still retry the
+                # undo.
+                if (refusal := await self._call_log.fetch_undo_refusal(undo)) is not None:
+                    return CANNOT_UNDO, f"{refusal}. It needs a person"
+                if not lease_count:
+                    return CANNOT_UNDO, NO_TOOL
+            lease_counts.add(lease_count)
+            if is_pickup_overdue and not lease_count and not await self._has_agent_started(row, undo, rollback_call_id):
+                return UndoProgress.WAITING, NO_PROCESS
+            if clock() - started_s >= wait_s:
+                break
+            await asyncio.sleep(min(delay_s, 1))
+        return _describe_unfinished(is_escalated=isinstance(undo, Escalated), was_attempted=len(lease_counts) > 1)
+
+    async def _count_lease_entries(self, undo: CallState | None) -> int:
+        """Return the length of the undo's lease ledger, which grows whenever a process attempts the undo."""
+        if undo is None or isinstance(undo, Cancelled):
+            return 0
+        head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
+        return 0 if head is None else head.count
+
+    async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_call_id: str | None) -> bool:
+        """Whether the log shows that an agent has started this undo.
+
+        In a rollback, the agent first opens the undo call. For a single call, it first closes the nested-call ledger.
+        """
+        assert row.step.loaded is not None
+        if rollback_call_id is not None:
+            return undo is not None and row.undo is None
+        return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
+
+
+def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
+    call_id = previewed.step.listed.call_id
+    return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
+
+
+def _build_single_call_line(target_row: _PreviewRow, rows: list[_PreviewRow], inputs: PlanInputs) -> UndoStatusLine:
+    """Build the line for a call selected by id, mentioning blocked nested calls or other holders."""
+    if target_row.forecast is _Forecast.NESTED_CALL_BLOCKED:
+        first_blocked = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
+        return target_row.to_line(
+            CANNOT_UNDO, f"its inner call {first_blocked.call_id} stays: {first_blocked.reason}. {_PARTIAL_UNDO_HINT}"
+        )
+    holds = inputs.holds.get(target_row.step.listed.call_id)
+    if target_row.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
+        held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
+        return target_row.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
+    return target_row.to_line()
+
+
+def _describe_unfinished(*, is_escalated: bool, was_attempted: bool) -> tuple[UndoProgress, str]:
+    """Return (progress, reason) for an undo that has started but did not finish during the wait."""
+    state = ESCALATED if is_escalated else UndoProgress.BEING_UNDONE
+    if not was_attempted:
+        check = "check that an agent or proxy with this tool runs"
+        return state, f"{_UNDO_NOT_SUCCEEDED}; no process has tried it while this command waited: {check}"
+    if is_escalated:
+        return state, _UNDO_NOT_SUCCEEDED
+    return state, "its undo fails, or waits for a request that may land"

@@ -1,0 +1,1 @@
+"""The subcommands of `epochfence audit`, one per module."""

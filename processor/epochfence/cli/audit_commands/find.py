@@ -1,0 +1,135 @@
+"""`epochfence audit find` and `audit conversation`: search for calls by text or by conversation id.
+
+Both print one summary (`Story`) per call on standard output, and totals and warnings on standard error.
+"""
+
+from collections import Counter
+from typing import Annotated
+
+import typer
+
+from epochfence.audit import search
+from epochfence.audit.archive import Archive, describe_missing_data
+from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.summaries import read_conversation
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
+from epochfence.cli import _log_options
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
+from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
+from epochfence.cli._print_summaries import print_summaries
+from epochfence.cli._streams import notify
+from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.stories import Story
+from epochfence.stories.sentences import format_state_counts
+from epochfence.stories.states import parse_state
+
+_FIND_HINT = ". `epochfence audit find` takes any text, and prints the conversation of each call"
+AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
+
+
+def register(audit: typer.Typer) -> None:
+    """Add the subcommands to `audit`."""
+    audit.command(epilog="Example: epochfence audit find 4711 --since 2h")(find)
+    audit.command(epilog="Example: epochfence audit conversation thread-7")(conversation)
+
+
+def find(
+    text: Annotated[
+        str | None, typer.Argument(metavar="TEXT", help="An order number, address, UUID, trace id or error message.")
+    ] = None,
+    since: Since = None,
+    until: Until = None,
+    tool: ToolOption = None,
+    outcome: OutcomeOption = None,
+    unanswered: Annotated[
+        bool,
+        typer.Option("--unanswered", help="Only calls that got no result and that no operator has closed."),
+    ] = False,
+    anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
+    limit: Annotated[
+        int, typer.Option(min=1, max=100_000, metavar="N", help="Print the newest N calls.")
+    ] = search.DEFAULT_LIMIT,
+    as_json: AsJson = False,
+    from_dir: FromDir = None,
+    bootstrap_servers: BootstrapServers = None,
+    prefix: Prefix = None,
+    finished: Annotated[
+        bool, typer.Option("--finished", help="Only calls that were in doubt, and that a fence has finished or kept.")
+    ] = False,
+    unresolved: Annotated[
+        bool, typer.Option("--unresolved", help="Only calls that are being undone or escalated.")
+    ] = False,
+) -> None:
+    """Search for calls and show their outcomes.
+
+    The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
+    calls. Whole-word matches take precedence, so 4711 then does not find 14711. `order 4711` also matches `"order":
+    4711`. A `this_call().uuid` finds its call, with or without dashes. Without TEXT, only the options filter.
+
+    Exits with 1 if nothing matches.
+    """
+    call_filter = OutcomeFilter(
+        tool, None if outcome is None else parse_state(outcome), unanswered, finished, unresolved
+    )
+    time_window = parse_time_range(since, until)
+    if text is not None and not text.strip():
+        raise UsageError("TEXT is empty")
+    if text is None and call_filter == OutcomeFilter() and time_window == ALL_TIME:
+        raise UsageError(
+            "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
+            "--since or --until"
+        )
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    result = search.find_calls(log, (text or "").strip(), call_filter, time_window, limit=limit, anywhere=anywhere)
+    print_summaries(result.summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json)
+    if result.partial_matches:
+        notify(
+            f"{result.partial_matches:,} more with the text inside a longer word or number: --anywhere includes them"
+        )
+    if result.total > len(result.summaries):
+        notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
+    call_ids = {summary.call_id for summary in result.summaries}
+    warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), call_ids)
+    _report_totals(log, time_window, result.summaries, "no call fits")
+
+
+def conversation(
+    name: Annotated[str, typer.Argument(metavar="ID", help="The conversation, thread or run. `audit find` prints it.")],
+    since: Since = None,
+    until: Until = None,
+    as_json: AsJson = False,
+    from_dir: FromDir = None,
+    bootstrap_servers: BootstrapServers = None,
+    prefix: Prefix = None,
+) -> None:
+    """List a conversation's calls in order, with their outcomes.
+
+    Includes inner calls and expired calls. A keyed call is listed in every conversation that requested it.
+
+    Exits with 1 if the conversation has no calls.
+    """
+    time_window = parse_time_range(since, until)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    summaries = read_conversation(log, name, time_window)
+    print_summaries(
+        summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json, show_conversation=False
+    )
+    warn_of_rejected_successes(
+        log, format_current_options(bootstrap_servers, prefix), {summary.call_id for summary in summaries}
+    )
+    _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
+
+
+def _report_totals(
+    log: Archive, time_window: TimeRange, summaries: list[Story], no_match_message: str, hint: str = ""
+) -> None:
+    """Warn if part of the log is missing, then count the calls by state. Raises EpochfenceError if there are none."""
+    missing_data = describe_missing_data(log, log.partitions, time_window)
+    if missing_data:
+        notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
+    if not summaries:
+        raise EpochfenceError(
+            (no_match_message if time_window == ALL_TIME else f"{no_match_message} in this range") + hint
+        )
+    notify(format_state_counts(Counter(summary.state for summary in summaries)))

@@ -1,0 +1,94 @@
+"""`epochfence audit timeline`: prints one call's history as text, JSON, Mermaid or HTML."""
+
+import json
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from epochfence.audit.render.mermaid import render_mermaid
+from epochfence.audit.render.timeline import page
+from epochfence.audit.time_ranges import ALL_TIME
+from epochfence.audit.timeline import covers_full_history, read_timeline
+from epochfence.cli import _log_options
+from epochfence.cli._line_printer import LinePrinter
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
+from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
+from epochfence.cli._print_timeline import render_timeline
+from epochfence.cli._streams import notify
+from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.wire.routing import key_of
+
+
+def register(audit: typer.Typer) -> None:
+    """Add the subcommand to `audit`."""
+    audit.command(epilog="Example: epochfence audit timeline 7 --html call-7.html")(timeline)
+
+
+def timeline(
+    call_id: Annotated[str, typer.Argument(metavar="CALL_ID", help="The call.")],
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON object, with arguments and payloads.")
+    ] = False,
+    as_mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid sequence diagram.")] = False,
+    html_file: Annotated[
+        Path | None,
+        typer.Option("--html", metavar="FILE", help="Write a self-contained HTML page."),
+    ] = None,
+    since: Since = None,
+    until: Until = None,
+    from_dir: FromDir = None,
+    bootstrap_servers: BootstrapServers = None,
+    prefix: Prefix = None,
+    no_bodies: NoBodies = False,
+) -> None:
+    """Show one call's outcome and its events: sender, epoch, decision and reason.
+
+    A summary comes first, with the arguments, the result and, for an escalated call, the commands that resolve it.
+    --mermaid shows only the events. Sender names are self-reported.
+
+    Exits with 1 if the call is unknown or one of its decisions is missing.
+    """
+    if sum((as_json, as_mermaid, html_file is not None)) > 1:
+        raise UsageError("choose one of --json, --mermaid and --html")
+    if as_json and no_bodies:
+        raise UsageError("--json always has arguments and payloads: leave out --no-bodies")
+    key_of(call_id)  # raises UsageError if the id is not UTF-8
+    time_window = parse_time_range(since, until)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    history = read_timeline(log, call_id, time_window)
+    if history is None:
+        scope_text = " in this range" if time_window != ALL_TIME else " in the part of the log that is here"
+        if covers_full_history(log, call_id, time_window):
+            scope_text = ""
+        raise EpochfenceError(
+            f"there is no decision about call {call_id!r}{scope_text}. Only its own partition was read: "
+            "`epochfence audit rejected` lists misrouted events. `epochfence audit find` searches by a part of the id"
+        )
+    history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    printer = LinePrinter()
+    if html_file is not None:
+        _write_file(html_file, page(history))
+        notify(f"wrote {html_file}")
+    elif as_json:
+        printer.print_json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
+    elif as_mermaid:
+        printer.print_text(render_mermaid(history).rstrip("\n"))
+    else:
+        for line in render_timeline(history):
+            printer.print_text(line)
+    printer.flush()
+    if time_window.until_ms is None:
+        warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
+    if history.broken is not None:
+        raise EpochfenceError(
+            f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
+        )
+
+
+def _write_file(path: Path, text: str) -> None:
+    try:
+        path.write_text(text, "utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}") from None

@@ -1,0 +1,165 @@
+"""`epochfence audit verify`: checks that the log is complete and unaltered.
+
+`audit.verification.verifier.prove` replays the log and returns a `Proof`, which this module prints and maps to an exit code. A finding
+is either a contradiction within the log, or a protocol violation by a client.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
+from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
+from epochfence.audit.verification.verifier import prove, verify_in_parallel
+from epochfence.cli import _log_options
+from epochfence.cli._line_printer import LinePrinter
+from epochfence.cli._log_options import FromDir
+from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
+from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes, warn_of_stray_records
+from epochfence.errors import EpochfenceError, LogError, UsageError
+from epochfence.system.gc_tuning import reduce_gc_frequency
+from epochfence.text.printable import printable
+
+_MAX_SHOWN_FINDINGS = 20
+_NO_DECISIONS_MESSAGE = "there is no decision to verify"
+
+
+def register(audit: typer.Typer) -> None:
+    """Add the subcommand to `audit`."""
+    audit.command(epilog="Example: epochfence audit verify --json | jq .holds")(verify)
+
+
+def verify(
+    partition: PartitionOption = None,
+    workers: Annotated[
+        int, typer.Option(min=1, max=64, metavar="N", help="Number of processes. They share the partitions.")
+    ] = 1,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    from_dir: FromDir = None,
+    bootstrap_servers: BootstrapServers = None,
+    prefix: Prefix = None,
+) -> None:
+    """Verify that the log is complete and unaltered. Read-only; processors can keep running.
+
+    Replays every event and compares the result with the stored decision. Also checks sequence numbers, the hash chain,
+    checkpoints and `epoch-table`.
+
+    Exit codes:
+
+    - 0: everything is verified. Events that are not decided yet are counted.
+    - 1: a part could not be verified, or a sender answered before it had read its dispatch. The output says which.
+    - 2: topics are missing, or the log needs a newer version of this program.
+    - 4: the log is inconsistent. Standard error names the first place.
+    """
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    if partition is not None and partition not in log.partitions:
+        available = ", ".join(map(str, log.partitions))
+        raise UsageError(f"there is no partition {partition} to verify: there are {available}")
+    partitions = list(log.partitions) if partition is None else [partition]
+    with _show_progress(len(partitions)) as progress:
+        if workers > 1 and len(partitions) > 1:
+            reopen_log = partial(_log_options.open_log, bootstrap_servers, prefix, from_dir)
+            proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
+        else:
+            reduce_gc_frequency()
+            proof = prove(log, partitions, at_rest=False, progress=progress)
+    if proof.contradiction is None:
+        warn_of_stray_records(log)
+        warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))
+    report_proof(proof, as_json)
+
+
+def report_proof(proof: Proof, as_json: bool) -> None:
+    """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
+    printer = LinePrinter()
+    if as_json:
+        printer.print_json(json.dumps(proof.to_json(), ensure_ascii=False).encode() + b"\n")
+    else:
+        for line in format_proof(proof):
+            printer.print_text(printable(line))
+    printer.flush()
+    contradiction = proof.contradiction
+    if contradiction is not None:
+        raise LogError(_describe_contradiction(contradiction))
+    if proof.findings:
+        early_results = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
+        faulty_undos = proof.findings_by_kind.total() - early_results
+        fault_counts = (
+            (early_results, "accepted answers were sent before the decision that released them was committed"),
+            (faulty_undos, "calls were taken back too early or twice"),
+        )
+        faults = [f"{count} {description}" for count, description in fault_counts if count]
+        raise EpochfenceError(
+            f"the log does not contradict itself, but {', and '.join(faults)}. First place: {proof.findings[0]}"
+        )
+    if not proof.complete:
+        verdict = "nothing is wrong" if proof.counts["decisions"] else _NO_DECISIONS_MESSAGE
+        raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
+
+
+def _describe_contradiction(finding: Finding) -> str:
+    mismatch = ""
+    if finding.field is not None:
+        mismatch = f". {finding.field}: logged {finding.logged}, computed {finding.computed}"
+    return f"the log contradicts itself. First place: {finding}{mismatch}"
+
+
+def format_proof(proof: Proof) -> Iterator[str]:
+    counts = proof.counts
+    yield (
+        f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
+        f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
+    )
+    yield f"decided again {proof.refolded:,} events; compared {proof.table_calls:,} records of the epoch table"
+    yield (
+        f"not in the order of the broker's clock {proof.departures:,} decisions, by up to "
+        f"{proof.largest_departure_ms:,} ms; not decided yet {proof.undecided:,} inputs"
+    )
+    for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
+        yield (
+            f"parameters after seq {change.seq} of partition {change.partition}: retention_ms {change.retention_ms:,}, "
+            f"max_body_bytes {change.max_body_bytes:,}"
+        )
+    for claim in CLAIMS:
+        yield f"  {proof.verdict_on(claim):<4} {claim.text}"
+    for void in proof.void[:_MAX_SHOWN_FINDINGS]:
+        yield f"VOID {void}"
+    for reason in proof.unverified:
+        yield f"NOT VERIFIED {reason}"
+    for finding in proof.findings[:_MAX_SHOWN_FINDINGS]:
+        yield f"WRONG {finding}"
+    omitted = proof.findings_by_kind.total() - _MAX_SHOWN_FINDINGS
+    if omitted > 0:
+        yield f"WRONG {omitted:,} more; --json has the first {len(proof.findings):,}"
+    for head in proof.heads:
+        yield f"chain of partition {head.partition} at seq {head.seq}"
+        yield f"  decisions {head.decisions}"
+        yield f"  inputs    {head.inputs}"
+    if proof.holds and proof.complete and not counts["decisions"]:
+        yield "nothing is decided yet"
+    elif proof.holds:
+        if not counts["decisions"]:
+            yield _NO_DECISIONS_MESSAGE
+        yield "VERIFIED" if proof.complete else "VERIFIED IN PART"
+
+
+@contextmanager
+def _show_progress(partition_count: int) -> Iterator[Callable[[int, int, int], None]]:
+    """Yield a (partition, done, total) callback that draws a progress bar only on a terminal."""
+    console = Console(stderr=True)
+    if not console.is_terminal:
+        yield lambda partition, done, total: None
+        return
+    columns = (TextColumn("partition {task.fields[number]}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("", total=None, number=0)
+
+        def update(partition: int, done: int, total: int) -> None:
+            bar.update(task, completed=done, total=max(total, 1), number=f"{partition} (of {partition_count})")
+
+        yield update

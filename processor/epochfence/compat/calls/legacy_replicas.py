@@ -1,0 +1,173 @@
+"""Detects, and where possible repairs, incorrect behaviour by replicas of older releases that share the log.
+
+Version 0.2.0 ignores `settle`, the time for which a timed-out request can still take effect. It undoes an aborted call
+immediately and reports OK, so a request that lands later is never undone. A replica with a shorter `settle` has the
+same problem. The replica that made the call repairs this:
+
+1. It sees an OK before the final undo was due, for a call whose tool ended without a result.
+2. It registers the call for duplicate tracking, as it does for a tool that may still return.
+3. After the settle time it reports an unknown outcome again, which makes the processor dispatch another undo.
+
+Two other problems cannot be repaired, so every replica that detects one logs an error:
+
+- Version 0.2.0 replays the result of a call that was rolled back. It reads only the call's own record, which a rollback
+  does not change.
+- A legacy replica undoes an `in_doubt="finish"` call. Version 0.2.0 ignores the `undo_barrier`, and 0.3.0 may start
+  before it is written.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any
+
+from epochfence.calls.call_log import CallLog, parse_call_kind
+from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
+from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target
+from epochfence.calls.run_state import Run, RunPhase
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.round_trip import new_id
+from epochfence.compat.calls.undo_barrier import has_undo_barrier
+from epochfence.errors import EpochfenceError
+from epochfence.log.committed_decision import CommittedDecision
+from epochfence.logger import Logger
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
+from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import Result
+from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
+from epochfence.system.bounded_dict import BoundedDict
+
+log = Logger()
+
+FollowUp = Coroutine[Any, Any, None]
+
+_CLOCK_SKEW_MS = 500
+_REPORT_WINDOW_MS = 24 * 3_600_000
+"""Only problems this recent are reported, because a process without a journal rereads the whole log at startup."""
+_MAX_UNDO_CALLS = 10_000
+
+
+class LegacyReplicaMonitor:
+    """Pass each decision to `check_decision` before `open_calls` receives it."""
+
+    def __init__(self, call_log: CallLog, open_calls: OpenCalls) -> None:
+        self._call_log = call_log
+        self._open_calls = open_calls
+        self._fenced_ms_by_undo_id: BoundedDict[str, int] = BoundedDict(_MAX_UNDO_CALLS)
+        """When each of this agent's recent undo calls was fenced, which is when its rollback started."""
+
+    def check_decision(self, committed: CommittedDecision) -> FollowUp | None:
+        """If the decision may indicate a problem, return a coroutine that repairs or reports it."""
+        decision = committed.decision
+        if decision.event is EventType.TIMEOUT:
+            self._record_undo_call(committed)
+        elif decision.event is EventType.TOOL_CALL and decision.committed_outcome is Outcome.SUCCESS:
+            return self._check_repeated_call(committed)
+        elif decision.event is EventType.COMPENSATION and _is_final_undo_ok(decision):
+            return self._check_undo(committed)
+        return None
+
+    def _check_undo(self, committed: CommittedDecision) -> FollowUp | None:
+        call = self._open_calls.calls.get(committed.decision.call_id)
+        if call is None:
+            return None
+        run = self._open_calls.runs.get(call.call_id)
+        if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, committed.timestamp_ms):
+            return self._reopen(call, run)
+        if call.is_finishing and not call.is_cancelled and self._is_recent(committed):
+            return self._report_legacy_undo(call)
+        return None
+
+    def _is_recent(self, committed: CommittedDecision) -> bool:
+        return self._call_log.now_ms() - committed.timestamp_ms < _REPORT_WINDOW_MS
+
+    async def _reopen(self, call: UnfinishedCall, run: Run) -> None:
+        """Trigger another undo after the settle time (steps 2 and 3 above)."""
+        log.error(
+            "another replica has closed a call before its requests could land. This replica asks for the undo again",
+            call_id=call.call_id,
+            what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
+        )
+        if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
+            self._open_calls.add_target(
+                call.call_id, compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
+            )
+        call_log = self._call_log
+        await asyncio.sleep((_settled_ms(call) - call_log.now_ms()) / 1000)
+        now_ms = call_log.connection.now_ms()
+        event = Result(
+            new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
+        )
+        await retry(lambda: call_log.connection.append(event))
+
+    def _record_undo_call(self, committed: CommittedDecision) -> None:
+        call_id = committed.decision.call_id
+        if committed.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._open_calls.calls:
+            self._fenced_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
+
+    def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
+        """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
+        decision = committed.decision
+        rolled_back_ms = self._fenced_ms_by_undo_id.get(to_undo_id(decision.call_id))
+        if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
+            return None
+        kind = parse_call_kind(decision.call_id)
+        # Version 0.2.0 accepts the result of a conflicting call only if the call has a key.
+        if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
+            return self._report_stale_result(decision)
+        return None
+
+    async def _report_stale_result(self, decision: Decision) -> None:
+        """Log an error if the request has no labels, which identifies 0.2.0. Later versions check for a rollback."""
+        with suppress(EpochfenceError):
+            tool_call = await self._call_log.fetch_tool_call(decision.call_id, decision.input.offset)
+            if not tool_call.labels:
+                log.error(
+                    "a replica of epochfence 0.2.0 may have told its caller that a call stands which was taken back",
+                    call_id=decision.call_id,
+                    what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
+                )
+
+    async def _report_legacy_undo(self, call: UnfinishedCall) -> None:
+        """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
+        ref = CallRef(call.call_id, call.token.incarnation)
+        with suppress(EpochfenceError):
+            has_outcome = await read_attempt_outcome(self._call_log, ref) is not None
+            if has_outcome and await has_undo_barrier(self._call_log, ref):
+                return
+            if self._call_log.is_within_retention(call.opened_at_ms):
+                log.error(
+                    "an older replica has undone a call that was to be finished",
+                    call_id=call.call_id,
+                    what_to_do='upgrade all replicas before a tool uses in_doubt="finish". The call may be made again',
+                )
+
+
+def _is_final_undo_ok(decision: Decision) -> bool:
+    if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE) or decision.unsettled:
+        return False
+    return parse_resolution(decision).closed_by is Closer.UNDO
+
+
+def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
+    return _must_settle(call) and closed_ms + _CLOCK_SKEW_MS < _settled_ms(call)
+
+
+def _must_settle(call: UnfinishedCall) -> bool:
+    """Whether `_settled_ms` is the earliest time at which this version would close the call."""
+    dispatch = None
+    if call.undo_decision is not None:
+        dispatch = call.undo_decision.decision.dispatch
+    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
+        return False
+    if get_block_kind(call.call_id, call.tool.name) is not None:
+        return False  # a transaction sends no request of its own
+    return call.tool.undo is not None and call.tool.in_doubt != "finish"
+
+
+def _settled_ms(call: UnfinishedCall) -> int:
+    timeout_ms, longest_ms = call.timeouts_ms
+    deadline_ms = min((call.opened_at_ms or 0) + longest_ms, (call.aborted_at_ms or 0) + timeout_ms)
+    return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -1,0 +1,123 @@
+"""The demo's final checks: a ghost write must occur without fencing, and must not occur with it.
+
+Call 6 reserves a seat on time. Call 7 times out, is compensated, and then reports success. A ghost write is the
+application recording that freed seat as held. `Proof` is the result of verifying the fenced scenario's log.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from epochfence.audit.verification.findings import CLAIMS, Proof
+from epochfence.demo.world import ReservationState, SeatSnapshot
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Verdict
+
+
+class DemoCheck(NamedTuple):
+    """A statement to display, and whether it is true."""
+
+    text: str
+    holds: bool
+
+
+@dataclass(frozen=True)
+class DemoEvidence:
+    """The final seat states of both scenarios, and the fenced scenario's log."""
+
+    naive: SeatSnapshot
+    """Call 7 without the fence."""
+    on_time: SeatSnapshot
+    """Call 6 with the fence."""
+    late: SeatSnapshot
+    """Call 7 with the fence."""
+    decisions: Sequence[Decision]
+    proof: Proof
+
+    @property
+    def naive_check(self) -> DemoCheck:
+        """The check that the naive scenario produced a ghost write."""
+        return DemoCheck(
+            f"the record says {self.naive.record}, and the seat is {format_seat(self.naive)}", self.naive.is_ghost
+        )
+
+    @property
+    def fenced_checks(self) -> list[DemoCheck]:
+        """Checks on the decisions and final seat states of the two fenced calls."""
+        on_time_decisions = [decision for decision in self.decisions if decision.call_id == "6"]
+        late_decisions = [decision for decision in self.decisions if decision.call_id == "7"]
+        commit = next((decision for decision in late_decisions if decision.verdict is Verdict.COMMIT), None)
+        late_success = next(
+            (d for d in late_decisions if d.event is EventType.RESULT and d.outcome is Outcome.SUCCESS), None
+        )
+        return [
+            DemoCheck(
+                "call 6 is committed by its result, in epoch 1",
+                _list_commits(on_time_decisions) == [(1, CommittedBy.RESULT)],
+            ),
+            DemoCheck(
+                "call 7 is committed by its compensation, in epoch 2",
+                _list_commits(late_decisions) == [(2, CommittedBy.COMPENSATION)],
+            ),
+            _check_result_was_late(commit, late_success),
+            DemoCheck(
+                "the late success was decided REJECT STALE_EPOCH, orphaned effect",
+                late_success is not None
+                and (
+                    late_success.verdict,
+                    late_success.reason,
+                    late_success.epoch,
+                    late_success.live_epoch,
+                    late_success.orphaned_effect,
+                )
+                == (Verdict.REJECT, Reason.STALE_EPOCH, 1, 2, True),
+            ),
+            DemoCheck(
+                f"the world agrees: call 6 {format_seat(self.on_time)}/{self.on_time.record}, "
+                f"call 7 {format_seat(self.late)}/{self.late.record}",
+                self.on_time == SeatSnapshot(True, ReservationState.HELD)
+                and self.late == SeatSnapshot(False, ReservationState.RELEASED),
+            ),
+        ]
+
+    @property
+    def audit_checks(self) -> list[DemoCheck]:
+        """The log-wide checks of `audit verify`."""
+        return [DemoCheck(claim.text, self.proof.verdict_on(claim) == "yes") for claim in CLAIMS]
+
+    @property
+    def is_proven(self) -> bool:
+        checks_pass = all(check.holds for check in (self.naive_check, *self.fenced_checks, *self.audit_checks))
+        return checks_pass and self.proof.holds and self.proof.complete
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "proven": self.is_proven,
+            "naive": {**_snapshot_to_json(self.naive), "ghost_write": self.naive.is_ghost},
+            "fenced": {"call_6": _snapshot_to_json(self.on_time), "call_7": _snapshot_to_json(self.late)},
+            "story": [check._asdict() for check in self.fenced_checks],
+            "proof": self.proof.to_json(),
+        }
+
+
+def format_seat(snapshot: SeatSnapshot) -> str:
+    return "held" if snapshot.seat_is_held else "free"
+
+
+def _snapshot_to_json(snapshot: SeatSnapshot) -> dict[str, Any]:
+    return {"seat": format_seat(snapshot), "record": str(snapshot.record)}
+
+
+def _list_commits(decisions: Sequence[Decision]) -> list[tuple[int | None, CommittedBy | None]]:
+    """Return the epoch of each commit, and whether a result or a compensation caused it."""
+    return [(d.committed_epoch, d.committed_by) for d in decisions if d.verdict is Verdict.COMMIT]
+
+
+def _check_result_was_late(commit: Decision | None, late_success: Decision | None) -> DemoCheck:
+    if commit is None or late_success is None:
+        return DemoCheck("the success of call 7 came after the compensation", False)
+    delay_ms = late_success.input.timestamp_ms - commit.input.timestamp_ms
+    return DemoCheck(
+        f"the success of call 7 came {delay_ms} ms after the compensation, by the broker's clock",
+        delay_ms > 0 and late_success.seq > commit.seq,
+    )

@@ -1,0 +1,145 @@
+"""The demo's entry point and terminal output.
+
+`run_demo` runs a seat reservation with a late result twice, without and with fencing. It prints each step as it
+happens, and then the checks against the log.
+"""
+
+import json
+import sys
+from collections.abc import Sequence
+
+from rich.console import Console
+from rich.text import Text
+
+from epochfence.broker import ProvidedCluster, provide_cluster
+from epochfence.demo.checks import DemoCheck, DemoEvidence, format_seat
+from epochfence.demo.journal import ScenarioStep, StepStyle
+from epochfence.demo.scenarios import collect_evidence, run_fenced_scenario, run_naive_scenario
+from epochfence.demo.signals import create_topic_prefix, interruptible
+from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
+from epochfence.settings import Settings
+
+WIDTH = 100
+_COLUMNS = (("time", 6), ("who", 11), ("what", 44), ("record written", 18), ("seat", 4), ("record", 8))
+_STYLES = {StepStyle.PLAIN: "", StepStyle.GOOD: "green", StepStyle.BAD: "bold red"}
+
+
+class DemoPrinter:
+    """Prints to standard output, with colours on a terminal. `quiet` prints only progress, to standard error."""
+
+    def __init__(self, quiet: bool) -> None:
+        stream = sys.stderr if quiet else sys.stdout
+        # Piped output has no width, and rich would break lines at 80 columns.
+        width = None if stream.isatty() else WIDTH
+        self._console = Console(file=stream, width=width, highlight=False, emoji=False, soft_wrap=True)
+        self._quiet = quiet
+        self._call_id: str | None = None
+
+    def print_line(self, line: str = "", style: str = "") -> None:
+        if not self._quiet:
+            self._console.print(Text(line, style))
+
+    def print_progress(self, line: str) -> None:
+        self._console.print(Text(f"{line} ...", "dim"))
+
+    def print_heading(self, title: str, description: str) -> None:
+        self.print_line()
+        self.print_line(title, "bold")
+        self.print_line(description)
+        if self._console.width >= WIDTH:
+            self.print_line(_format_row([name for name, _ in _COLUMNS]), "dim")
+        self._call_id = None
+
+    def print_step(self, step: ScenarioStep) -> None:
+        """Print a step as a table row, or as two lines on a narrow terminal."""
+        if step.call_id != self._call_id:
+            self._call_id = step.call_id
+            self.print_line(_format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
+        position = "" if step.position is None else str(step.position)
+        elapsed = f"{step.elapsed_ms / 1000:.3f}"
+        cells = [elapsed, step.actor, step.description, position, format_seat(step.snapshot), str(step.snapshot.record)]
+        if self._console.width >= WIDTH:
+            self.print_line(_format_row(cells), _STYLES[step.style])
+            return
+        self.print_line(f"{elapsed} {step.actor}: {step.description}", _STYLES[step.style])
+        self.print_line(f"      {position and position + ', '}seat {cells[4]}, record {cells[5]}", "dim")
+
+    def print_checks(self, checks: Sequence[DemoCheck]) -> None:
+        for check in checks:
+            self.print_line(f"  {'yes' if check.holds else 'NO '}  {check.text}", "" if check.holds else "bold red")
+
+
+def _format_row(cells: Sequence[str]) -> str:
+    return " ".join(cell.ljust(width) for cell, (_, width) in zip(cells, _COLUMNS, strict=True)).rstrip()
+
+
+def run_demo(settings: Settings, *, keep: bool, as_json: bool) -> int:
+    """Return exit code 0 if all checks pass, otherwise 1. Raises EpochfenceError or Interrupted."""
+    printer = DemoPrinter(quiet=as_json)
+    with interruptible(), provide_cluster(settings, printer.print_progress) as cluster:
+        evidence = _run_scenarios(settings, cluster, keep, printer)
+        printer.print_progress("cleaning up")
+    if as_json:
+        print(json.dumps(evidence.to_json()))
+    else:
+        _print_conclusion(evidence, printer)
+        if keep:
+            printer.print_line(
+                "Its topics are kept. `epochfence broker start` starts a broker of this run again, with its data."
+            )
+            options = f"--bootstrap-servers {cluster.bootstrap_servers} --prefix {evidence.proof.prefix}"
+            printer.print_line(f"epochfence decisions {options} --call 7")
+    return 0 if evidence.is_proven else 1
+
+
+def _run_scenarios(settings: Settings, cluster: ProvidedCluster, keep: bool, printer: DemoPrinter) -> DemoEvidence:
+    bootstrap = cluster.bootstrap_servers
+    prefix = create_topic_prefix(settings)
+    naive_settings = settings.model_copy(update={"topic_prefix": f"{prefix}naive."})
+    fenced_settings = settings.model_copy(update={"topic_prefix": prefix})
+    printer.print_line(
+        "epochfence: call 7 reserves a seat. The tool's answer is slower than the planner's deadline.", "bold"
+    )
+    printer.print_line(f"cluster  {cluster.how}, at {bootstrap}")
+    printer.print_line(f"topics   {prefix}*, {'kept' if keep else 'deleted at the end'}")
+    with (
+        temporary_topics(naive_settings, bootstrap, keep=keep, progress=printer.print_progress),
+        temporary_topics(fenced_settings, bootstrap, keep=keep, progress=printer.print_progress),
+        TemporaryProcessor(fenced_settings, bootstrap, "demo") as processor,
+    ):
+        printer.print_heading(
+            "1. Last writer wins", "Each client acts on a request at once. The application writes the last message."
+        )
+        naive_result = run_naive_scenario(naive_settings, bootstrap, printer.print_step)
+        printer.print_heading(
+            "2. Fenced", "Clients act only on committed decisions. The application writes the committed result."
+        )
+        processor.wait_ready()
+        fenced_result = run_fenced_scenario(fenced_settings, bootstrap, processor, printer.print_step)
+        processor.stop()
+        return collect_evidence(fenced_settings, bootstrap, naive_result, fenced_result)
+
+
+def _print_conclusion(evidence: DemoEvidence, printer: DemoPrinter) -> None:
+    counts = evidence.proof.counts
+    printer.print_line()
+    printer.print_line("What is left", "bold")
+    printer.print_line(" without the fence")
+    printer.print_checks([evidence.naive_check])
+    printer.print_line(" with it")
+    printer.print_checks(evidence.fenced_checks)
+    printer.print_line(
+        f" and of all {counts['inputs']} inputs and {counts['decisions']} decisions, read back from the topics:"
+    )
+    printer.print_checks(evidence.audit_checks)
+    for finding in evidence.proof.findings:
+        printer.print_line(f"  {finding}", "red")
+    for head in evidence.proof.heads:
+        printer.print_line(f"       chain of decisions[{head.partition}] at seq {head.seq}: {head.decisions[:16]}…")
+    printer.print_line()
+    if evidence.is_proven:
+        printer.print_line(
+            "PROVEN: the ghost write happened without the fence, and did not happen with it.", "bold green"
+        )
+    else:
+        printer.print_line("NOT PROVEN: see what is marked NO above.", "bold red")

@@ -1,0 +1,204 @@
+"""Converts an MCP request into a `Request` for the call runtime, and runs it.
+
+A `Request` needs a *body* (the arguments and metadata stored in the log), an identity (unique, or derived from the
+tool's deduplication `key`), the resources to lock, and a function that calls the server. If the tool has a `before`
+reader, the *old state* that it returns is stored for the undo, in a ledger (an append-only list in the log).
+"""
+
+import asyncio
+import itertools
+import secrets
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from weakref import WeakValueDictionary
+
+from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
+from epochfence.calls.call_log import CallState
+from epochfence.calls.finishing.remote_attempt import report_late_outcome
+from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.clients import Committed
+from epochfence.clients.ledgers import LedgersUnavailableError
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.fence import runtime_mapping
+from epochfence.mcp_proxy.fence.account_keys import AccountKey
+from epochfence.mcp_proxy.fence.bodies import BodyStore, try_encode_canonical
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
+from epochfence.mcp_proxy.fence.resources import compute_resource_names
+from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
+from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
+from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
+from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.system.tasks import RunningTasks, wait_for_first
+from epochfence.wire.jsonl import canonical_json
+
+_LEDGER_EXPANSION_FACTOR = 6
+"""JSON escaping in a ledger entry can turn one character into six bytes."""
+
+
+def find_key_problem(call: ProxiedCall) -> str | None:
+    """Return a message if the tool has a `key`, but the request has no valid value for it."""
+    key = _extract_key(call)
+    if key is MISSING:
+        return f"it needs {call.tool.key}, which tells it from others"
+    if key is not None and try_encode_canonical(key) is None:
+        return f"its {call.tool.key} is not valid JSON"
+    return None
+
+
+def _extract_key(call: ProxiedCall) -> object:
+    """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
+    return (
+        None
+        if call.tool.key is None
+        else fill_template(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
+    )
+
+
+class CallOpener:
+    """Opens calls on one log connection. `on_tool_finished` is invoked for each call that reached the server."""
+
+    def __init__(
+        self,
+        runtime: Calls,
+        body_store: BodyStore,
+        undoer: McpUndoer,
+        daemon_name: str,
+        on_tool_finished: Callable[[ProxiedCall], None],
+    ) -> None:
+        self._runtime = runtime
+        self._body_store = body_store
+        self._undoer = undoer
+        self._daemon_name = daemon_name
+        self._on_tool_finished = on_tool_finished
+        self._late_outcome_tasks = RunningTasks()
+        process_name = secrets.token_hex(4)
+        self._request_names = (f"{process_name}-{number}" for number in itertools.count())
+        self._session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        """The session that most recently made a keyed call, for each account."""
+
+    async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
+        """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
+        account = call.session.account
+        body = build_request_values(call.tool, call.secrets.arguments, call.meta)
+        body |= {"by": self._daemon_name, "request": next(self._request_names)}
+        body |= {"account": account.name, "environment": account.environment}
+        if call.tool.unlogged:
+            call.request_state.mask = call.secrets.mask
+        self._undoer.request_states[body["request"]] = call.request_state
+        values = {"arguments": call.arguments, "meta": call.meta}
+        call.resources = compute_resource_names(server.name, account.name, call.tool, values)
+        key = _extract_key(call)
+        if key is None:
+            return await self._run_with_identity(call.identity, call, tool, body)
+        self._session_by_account[account.name] = call.session
+        is_account_active = partial(self._is_account_active, server)
+        schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
+        read_body = partial(self._decode_and_mask, call)
+        identity = AccountKey(
+            server, tool.name, canonical_json(key), call.session, body, read_body, is_account_active, schema
+        )
+        try:
+            call_result = await self._run_with_identity(identity, call, tool, body)
+        except KeyConflictError as error:
+            await self._handle_duplicate_key(call, identity, error.earlier)
+            raise
+        if isinstance(call_result.outcome, Committed) and call_result.run is None:
+            await self._handle_duplicate_key(call, identity, call_result.outcome)
+        return call_result
+
+    def _decode_and_mask(self, call: ProxiedCall, stored: bytes | None) -> CallValues:
+        """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
+        body = self._body_store.decode(stored)
+        if "arguments" in body and body["arguments"] != call.secrets.arguments:
+            listed_tool = call.session.tools.get(call.name)
+            body["arguments"] = SecretMasker(call.server, call.tool, listed_tool, body["arguments"]).arguments
+        return body
+
+    async def _handle_duplicate_key(self, call: ProxiedCall, identity: AccountKey, earlier_state: CallState) -> None:
+        """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
+        # The duplicate has its own body files, which should expire with the earlier call.
+        await self._body_store.add_references(earlier_state.call_id, *call.bodies)
+        await identity.require_same_environment(self._runtime.log, earlier_state)
+
+    async def _is_account_active(self, server: ServerConfig, account: str) -> bool:
+        """Whether the account has a connected client with a valid token. Only HTTP servers can reject a token."""
+        session = self._session_by_account.get(account)
+        if session is None or not session.has_client:
+            return False
+        if server.url is None:
+            return True
+        try:
+            response = await session.send_proxy_request("tools/list", {})
+        except (SignInNeededError, ServerGoneError):
+            return False
+        return not response.never_ran
+
+    async def _run_with_identity(
+        self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues
+    ) -> Ended:
+        bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
+        targets = [runtime_mapping.compute_undo_target(call.tool, variant) for variant in bodies]
+        request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
+        request.resources = call.resources
+        request.alone_on = [target for target in targets if target is not None]
+        call.targets = list(request.alone_on[:1])
+        if call.tool.before is not None:
+            request.before = partial(self._encode_with_old_state, call, {}, _LEDGER_EXPANSION_FACTOR)
+        try:
+            return await self._run_when_free(call, request)
+        except LedgersUnavailableError:
+            if call.tool.resource:
+                raise
+        # The processor is pinned to rules without ledgers. As in 0.2.0, store the old state with the arguments.
+        request.tool = replace(tool, in_doubt="undo")
+        request.resources = call.resources = []
+        request.before = None
+        request.last_arguments = partial(self._encode_with_old_state, call, body, 1)
+        return await self._run_when_free(call, request)
+
+    async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
+        """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
+        while True:
+            started = self._runtime.start(request)
+            call.runtime_call = started.call
+            try:
+                return await self._runtime.wait(started)
+            except BusyError:
+                continue
+
+    async def _encode_with_old_state(self, call: ProxiedCall, body: CallValues, expansion_factor: int) -> bytes:
+        return await self._encode_body(call, body | await call.read_old_state(), expansion_factor)
+
+    async def _encode_body(self, call: ProxiedCall, body: CallValues, expansion_factor: int = 1) -> bytes:
+        encoded = await self._body_store.encode(body, expansion_factor)
+        call.bodies.append(encoded)
+        return encoded
+
+    async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
+        """Run the tool for the runtime. If the proxy stops waiting for a cancelled call, the attempt ends in doubt."""
+        if call.tool.in_doubt == "undo":
+            return await self._run_tool(call, running)
+        tool_task = asyncio.create_task(self._run_tool(call, running))
+        await wait_for_first(tool_task, call.server_wait_done)
+        if tool_task.done() or call.has_tool_finished:
+            return await tool_task
+        if not running.run.tool.finishes:  # the log has no ledgers
+            self._runtime.give_up(running.call_id)
+            return await tool_task
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
+        raise ToolError
+
+    async def _run_tool(self, call: ProxiedCall, running: RunningCall) -> bytes:
+        """Call the server, and link any spilled body files to the call so that they expire with it."""
+        try:
+            await self._body_store.add_references(running.call_id, *call.bodies)
+            result = await call.execute(self._body_store, running)
+            await self._body_store.add_references(running.call_id, result)
+            return result
+        finally:
+            if call.run is not None:
+                self._on_tool_finished(call)

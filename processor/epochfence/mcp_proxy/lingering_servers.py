@@ -1,0 +1,69 @@
+"""Tracks server processes that outlive their clients.
+
+When a client restarts, its previous server may still hold a lock or port that the new one needs. If the old server is
+shutting down, the daemon waits for it. If it is still running a fenced call, it is left alone, since killing it would
+leave the call's effect unknown. The new client then gets a notice explaining why it is running and how to kill it.
+"""
+
+import asyncio
+
+from epochfence.mcp_proxy.fence import result_notices
+from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error, get_object, parse_message, to_line
+from epochfence.mcp_proxy.transport.session import Account, Session
+
+
+class LingeringServers:
+    """The server processes of one daemon, by client session."""
+
+    def __init__(self) -> None:
+        self.pids: dict[Session, int] = {}
+        self._closing: dict[Session, asyncio.Task[None]] = {}
+
+    async def close(self, session: Session) -> None:
+        """Shut down the session's server."""
+        close_task = asyncio.create_task(session.close())
+        if self.pids.pop(session, None) is not None:
+            self._closing[session] = close_task
+            close_task.add_done_callback(lambda _: self._closing.pop(session))
+        await close_task
+
+    async def wait_for_closing(self, account: Account) -> None:
+        """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
+        if tasks := [
+            task for previous, task in self._closing.items() if previous.account.stable_name == account.stable_name
+        ]:
+            await asyncio.wait(tasks)
+
+    def build_notices(self, session: Session) -> list[str]:
+        """Return a notice for each server still running a call for a previous client of the same account."""
+        return [
+            f"[epochfence] An earlier instance of this server (process {pid}) still runs, because its call of "
+            f"{', '.join(previous.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
+            f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
+            for previous, pid in self.pids.items()
+            if previous.is_disconnected
+            and previous.last_call_s < session.started_at_s
+            and previous.account.stable_name == session.account.stable_name
+            and previous.running_tools
+        ]
+
+    def annotate(self, session: Session, line: bytes, sent_notices: set[str]) -> bytes:
+        """Append the notices to every error response, and once to a successful tool result. Updates `sent_notices`."""
+        notices = self.build_notices(session)
+        response = parse_message(line) if notices else None
+        if response is None:
+            return line
+        if error := get_object(response, "error"):
+            return to_line(response | {"error": error | {"message": " ".join([str(error.get("message")), *notices])}})
+        result = get_object(response, "result")
+        if not isinstance(result.get("content"), list) or (sent_notices >= {*notices} and not result.get("isError")):
+            return line
+        sent_notices.update(notices)
+        return to_line(result_notices.append_notices(response, notices))
+
+    async def report_failed_start(self, session: Session) -> None:
+        """If the server exited before its first response, send the client an error for `annotate` to add notices to."""
+        if session.handshake_request_id is not None and self.build_notices(session):
+            await session.send_to_client(
+                to_line(build_rpc_error(session.handshake_request_id, TRANSPORT_ERROR, "The server has ended."))
+            )

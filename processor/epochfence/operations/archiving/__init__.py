@@ -1,0 +1,1 @@
+"""Moves old records from a log to a directory, for `epochfence archive`."""

@@ -1,0 +1,285 @@
+"""`epochfence archive` for a SQLite log: move old records into an archive directory.
+
+Only the processor may write to the file, so the archiver sends it a command for each change.
+
+1. The processor expires the old calls. It does so by overriding `retention_ms` for one transaction, so that a replay
+   expires them too.
+2. The records before the cutoff are written into archive segments and verified.
+3. Each segment is compared with the log, byte for byte.
+4. The processor deletes these records in small batches, except those that its epoch table still needs.
+5. The processor releases the free pages. To erase bodies (call arguments and results) it also vacuums the file, because
+   SQLite leaves deleted bytes in pages that are still in use.
+
+A crash at any step leaves a valid log. The next run repeats steps 3 and 4 for the last segment.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+from epochfence.audit.archive import FileSource
+from epochfence.audit.export_reading import ExportSource
+from epochfence.engine.file.archiving import find_open_call_dependencies, find_safe_cutoff_ms
+from epochfence.engine.file.decider import to_steady_ms
+from epochfence.errors import ClusterError, UsageError
+from epochfence.log.file import archive_commands, messages
+from epochfence.log.file.archive_commands import ArchiveCommandResult
+from epochfence.log.file.database import FORMAT, LogFile
+from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.paths import to_file_address
+from epochfence.log.file.processor_launcher import connect_to_processor
+from epochfence.log.file.records import PACKED_TOPICS
+from epochfence.operations.archiving.segments import (
+    ArchiveResult,
+    ProgressCallback,
+    SegmentWriter,
+    read_checkpoints,
+    validate_age,
+)
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.settings import Settings
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
+
+CommandSender = Callable[[bytes, bytes], ArchiveCommandResult]
+"""Runs a command in the processor, given its name and its JSON arguments."""
+
+_DELETE_BATCH_SIZE = 1_000
+"""Decisions deleted per command. The processor cannot decide events while it deletes."""
+_RESPONSE_TIMEOUT_S = 120.0
+_READER_TIMEOUT_S = 60.0
+"""How long to wait for readers that prevent truncation of the write-ahead log."""
+
+
+class FileArchiver:
+    """Archives the records of the log at `path` that are older than `older_than_ms`.
+
+    A jump of the system clock is ignored for ten minutes, unless `trust_clock` is set. Raises UsageError for an invalid
+    log, directory or age, and propagates LogFile's errors.
+    """
+
+    def __init__(
+        self, path: Path, prefix: str, directory: Path, older_than_ms: int, *, trust_clock: bool = False
+    ) -> None:
+        validate_age(older_than_ms)
+        self._trust_clock = trust_clock
+        self._path, self._older_than_ms = path, older_than_ms
+        self._log = LogFile(path, prefix=prefix)
+        if self._log.format < FORMAT:
+            raise UsageError(
+                f"{path} has the format of 0.2.0: run `epochfence compact --log {to_file_address(path)}` first"
+            )
+        self._partitions = range(self._log.topic_metadata.partition_count)
+        self._source_log = FileSource(path)
+        self._decoder = OutputDecoder(self._source_log.lookup)
+        self._segments = SegmentWriter(self._source_log, directory)
+        self._segments.validate_directory(self._source_log.archive_directory)
+
+    def close(self) -> None:
+        self._log.close()
+
+    def read_parameters(self) -> Parameters | None:
+        """Return the parameters that the processor last ran with, or None if it has decided nothing yet."""
+        rows = [
+            row
+            for partition in self._partitions
+            for row in self._log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
+        ]
+        newest = max(
+            (self._decoder.decode_checkpoint(row[1]) for row in rows),
+            key=lambda checkpoint: checkpoint.stream_time_ms,
+            default=None,
+        )
+        return None if newest is None else Parameters(newest.retention_ms, newest.max_body_bytes)
+
+    def plan(self, now_ms: int) -> ArchiveResult:
+        """Estimate what `run` would archive, without writing anything."""
+        parameters, age_ms = self.read_parameters(), self._older_than_ms
+        if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
+            age_ms = max(age_ms, parameters.retention_ms)
+        steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
+        expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)
+        blocked_by = self._find_blockers(now_ms - age_ms)
+        # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
+        result = ArchiveResult(expire_before_ms if blocked_by else steady_ms - age_ms, blocked_by=blocked_by)
+        result.open_call_ids = [
+            call_id for call_id in self._find_old_open_calls(now_ms - age_ms) if call_id not in blocked_by
+        ]
+        result.unexpired_count = sum(
+            self._log.count_closed_between(partition, expire_before_ms, now_ms - age_ms)
+            for partition in self._partitions
+        )
+        result.clock_jump_ms = now_ms - steady_ms
+        for partition in self._partitions:
+            result.decision_count += self._log.find_offset_by_time(
+                "decisions", partition, result.cutoff_ms
+            ) - self._read_start_offset(partition)
+        return result
+
+    def _find_blockers(self, cutoff_ms: int) -> list[str]:
+        """Return the ids of the calls that keep old records from expiring, oldest first.
+
+        These are closed calls with a late effect, and open calls that depend on records from before `cutoff_ms`.
+        """
+        rows = [
+            row
+            for partition in self._partitions
+            for row in self._log.query_table(partition, "is_late AND +closed_at_ms < ?", cutoff_ms)
+        ]
+        late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
+        return [
+            call_id for _, call_id in sorted([*late, *find_open_call_dependencies(self._log, self._decoder, cutoff_ms)])
+        ]
+
+    def _find_old_open_calls(self, cutoff_ms: int) -> list[str]:
+        open_filter = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
+        calls = (
+            self._decoder.decode_record(row[1])
+            for partition in self._partitions
+            for row in self._log.query_table(partition, *open_filter)
+        )
+        return [
+            call_id
+            for opened_at_ms, call_id in sorted((call.opened_at_ms, call.call_id) for call in calls)
+            if opened_at_ms < cutoff_ms
+        ]
+
+    def _read_start_offset(self, partition: int) -> int:
+        return self._log.start_offset("decisions", partition)
+
+    def run(
+        self,
+        send_command: CommandSender,
+        now_ms: int,
+        progress: ProgressCallback = lambda message: None,
+        *,
+        without_bodies: bool = False,
+    ) -> ArchiveResult:
+        """Archive the old records. Raises LogError for a corrupt log or segment; only verified records are deleted."""
+        size_before, segments = self._log.size_bytes, self._segments
+        with segments.locked():
+            # Check again under the lock: another run may have finished in the meantime.
+            segments.validate_directory(self._source_log.archive_directory)
+            progress("forgetting old calls")
+            expire_arguments = archive_commands.encode_command_arguments(
+                older_than_ms=self._older_than_ms, trust_clock=self._trust_clock
+            )
+            while send_command(archive_commands.EXPIRE, expire_arguments).has_more:
+                pass
+            result = replace(self.plan(now_ms), decision_count=0)
+            self._sweep(send_command)
+            if segments.last_segment is not None:
+                result.decision_count += self._delete_archived_records(segments.last_segment, send_command, progress)
+            end_offsets = {
+                partition: self._find_end_offset(partition, result.cutoff_ms) for partition in self._partitions
+            }
+            while (path := segments.write_next(end_offsets, FileSource(self._path).partitions, progress)) is not None:
+                result.segments.append(path)
+                result.decision_count += self._delete_archived_records(path, send_command, progress)
+            if without_bodies:
+                segments.erase_bodies(result.cutoff_ms, progress)
+        progress("shortening the file")
+        while send_command(archive_commands.SHRINK, archive_commands.encode_command_arguments()).has_more:
+            pass
+        if without_bodies:
+            progress("writing the file again")
+            self._vacuum(send_command)
+        result.size_bytes = size_before, self._log.size_bytes
+        return result
+
+    def _vacuum(self, send_command: CommandSender) -> None:
+        response, deadline_s = (
+            send_command(archive_commands.VACUUM, archive_commands.encode_command_arguments()),
+            time.monotonic() + _READER_TIMEOUT_S,
+        )
+        while response.has_more:
+            if time.monotonic() > deadline_s:
+                raise ClusterError(
+                    f"a program reads {self._path} for a long time, so old bodies are still in the file and in its "
+                    "-wal: run the command again when that program has ended"
+                )
+            time.sleep(0.2)
+            response = send_command(archive_commands.TRUNCATE_WAL, archive_commands.encode_command_arguments())
+
+    def _sweep(self, send_command: CommandSender) -> None:
+        """Delete the records that earlier runs retained for the table and that it no longer needs."""
+        for partition in self._partitions:
+            for topic in PACKED_TOPICS:
+                response = ArchiveCommandResult(self._log.start_offset(topic, partition) > 0)
+                while response.has_more:
+                    response = send_command(
+                        archive_commands.SWEEP,
+                        archive_commands.encode_command_arguments(number=partition, topic=topic, start=response.result),
+                    )
+
+    def _find_end_offset(self, partition: int, cutoff_ms: int) -> int:
+        """Return the `decisions` offset to archive up to. The last transaction stays, because startup needs it."""
+        return min(
+            self._log.find_offset_by_time("decisions", partition, cutoff_ms),
+            self._log.end_offset("decisions", partition) - 1,
+        )
+
+    def _delete_archived_records(self, path: Path, send_command: CommandSender, progress: ProgressCallback) -> int:
+        """Delete a segment's records from the log, and return the number of decisions deleted."""
+        segment, deleted, directory = ExportSource(path), 0, str(self._segments.directory)
+        for partition in self._partitions:
+            progress(f"segment {path.name}, partition {partition}: deleting from the log")
+            begin = self._read_start_offset(partition)
+            end = self._segments.compare_with_log(path, segment, partition)[segment.facts.decisions_topic]
+            batch_ends = [(begin, ""), *self._iter_batch_ends(partition, begin, end)]
+            for batch_end, chain_hash in batch_ends:
+                send_command(
+                    archive_commands.DROP,
+                    archive_commands.encode_command_arguments(
+                        number=partition, to=batch_end, chain=chain_hash, folder=directory
+                    ),
+                )
+            deleted += batch_ends[-1][0] - begin
+        return deleted
+
+    def _iter_batch_ends(self, partition: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
+        """Split a range of decisions at checkpoints, and yield each batch's (end offset, hash chain head)."""
+        for batch_end, checkpoint in read_checkpoints(self._source_log, partition, begin, end):
+            if batch_end == end or batch_end - begin >= _DELETE_BATCH_SIZE:
+                begin = batch_end
+                yield batch_end, checkpoint.chain.decisions.hex()
+
+
+def make_command_sender(path: Path, settings: Settings, last_parameters: Parameters | None) -> CommandSender:
+    """Return a function that sends commands to the log's processor, starting one if necessary.
+
+    A new processor inherits `last_parameters` unless `settings` sets them explicitly. Otherwise, running `archive`
+    without the application's settings would change the log's retention.
+    """
+    options = ProcessorOptions.from_settings(settings)
+    if last_parameters is not None:
+        inherited = {
+            name: getattr(last_parameters, name)
+            for name in {"retention_ms", "max_body_bytes"} - settings.model_fields_set
+        }
+        options = options._replace(parameters=options.parameters._replace(**inherited))
+
+    def send_command(command: bytes, arguments: bytes) -> ArchiveCommandResult:
+        # Connect once per command, because the processor streams all decisions to every connected client.
+        with closing(connect_to_processor(path, options)) as connection:
+            parser = messages.MessageParser()
+            try:
+                connection.settimeout(None if command == archive_commands.VACUUM else _RESPONSE_TIMEOUT_S)
+                connection.sendall(
+                    messages.encode_append(
+                        messages.EventToAppend(0, archive_commands.ARCHIVE_COMMAND, command, arguments)
+                    )
+                )
+                while chunk := connection.recv(1 << 18):
+                    for message in parser.feed(chunk):
+                        if isinstance(message, messages.AppendAck):
+                            # The acknowledgement reuses `partition` for `has_more`, and `offset` for the result.
+                            return ArchiveCommandResult(bool(message.partition), message.offset)
+                        if isinstance(message, messages.AppendNack):
+                            raise message.error
+            except OSError:
+                pass
+        raise ClusterError(f"the processor of {path} has ended or does not answer: run the command again")
+
+    return send_command

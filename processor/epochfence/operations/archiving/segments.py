@@ -1,0 +1,252 @@
+"""Write the segments of an archive directory, for both Kafka and SQLite logs.
+
+A segment is a numbered export of the log's oldest records, which `audit.export_reading` can read. The `Archive` type is
+any readable log: the live one or a segment.
+
+A segment is written under a temporary name, verified, and then renamed. Erasing its bodies (call arguments and results)
+writes a replacement with the same number, which readers prefer, before deleting the original. A crash therefore never
+leaves a gap in the archive.
+"""
+
+import os
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from pathlib import Path
+
+from epochfence.audit.archive import Archive, Extent, read_sealed
+from epochfence.audit.erasure import ErasedLogView
+from epochfence.audit.export import export
+from epochfence.audit.export_manifest import RequestedRange
+from epochfence.audit.export_reading import (
+    WITHOUT_BODIES_SUFFIX,
+    ExportSource,
+    format_segment_name,
+    list_segments,
+    list_superseded_segments,
+    parse_segment_number,
+)
+from epochfence.audit.verification.verifier import prove
+from epochfence.errors import LogError, UsageError
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
+from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.system.files import sync_to_disk
+from epochfence.system.locks import try_lock
+from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.errors import DecodeError
+
+ProgressCallback = Callable[[str], None]
+
+SEGMENT_DECISIONS = 25_000
+"""Soft limit on a segment's decisions per partition, because verification holds their calls in memory."""
+_TEMP_NAME = ".unfinished"
+
+
+@dataclass(slots=True)
+class ArchiveResult:
+    """What an archive run did, or would do."""
+
+    cutoff_ms: int
+    """The records before this time are archived."""
+    decision_count: int = 0
+    segments: list[Path] = field(default_factory=list)
+    blocked_by: list[str] = field(default_factory=list)
+    """The calls and ledgers that keep old records in the log, oldest first."""
+    open_call_ids: list[str] = field(default_factory=list)
+    """SQLite only: old calls that stay because they are still open, but block no other records."""
+    unexpired_count: int = 0
+    """SQLite only: the number of old, closed calls that have not expired yet."""
+    clock_jump_ms: int = 0
+    """SQLite only: how far the system clock has jumped ahead of the processor's time."""
+    size_bytes: tuple[int, int] | None = None
+    """SQLite only: the file size before and after."""
+
+
+def validate_age(older_than_ms: int) -> None:
+    if older_than_ms < MIN_ARCHIVE_AGE_MS:
+        raise UsageError("--older-than is at least 1d, because clients rely on a memory of one day")
+
+
+def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
+    """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`."""
+    decoder = OutputDecoder(log.lookup)
+    for record in read_sealed(log, partition, Bounds(start, end)):
+        try:
+            checkpoint = decoder.peek(record.value).checkpoint
+        except DecodeError:
+            location = f"{log.facts.decisions_topic}[{partition}]@{record.offset}"
+            raise LogError(f"{location} is no decision, so it stays: `epochfence audit verify` shows more") from None
+        if checkpoint is not None:
+            yield record.offset + 1, checkpoint
+
+
+class SegmentWriter:
+    """Writes segments of `log`. Raises UsageError for an unusable directory, and LogError for corrupt data."""
+
+    def __init__(self, log: Archive, directory: Path) -> None:
+        self._log, self.directory = log, directory.absolute()
+        self._decisions_topic = log.facts.decisions_topic
+
+    @property
+    def last_segment(self) -> Path | None:
+        return next(reversed(list_segments(self.directory)), None)
+
+    def read_start_offset(self, partition: int) -> int:
+        return self._log.partition(partition).bounds(self._decisions_topic).earliest
+
+    def validate_directory(self, recorded_directory: Path | None) -> None:
+        """Raise UsageError unless the directory holds this log's archive or can start one.
+
+        `recorded_directory` is the archive location that an earlier run stored in the log.
+        """
+        directory, path = self.directory, self.last_segment
+        if directory.exists() and not directory.is_dir():
+            raise UsageError(f"{directory} is no folder")
+        if directory.exists() and not os.access(directory, os.R_OK | os.X_OK):
+            raise UsageError(f"{directory} cannot be read: run the command as the owner of this folder")
+        if path is None:
+            if directory.exists() and any(
+                entry.name not in (_TEMP_NAME, "lost+found") for entry in directory.iterdir()
+            ):
+                raise UsageError(f"{directory} is not empty, and is no archive: name a new folder")
+            if recorded_directory is not None and list_segments(recorded_directory):
+                raise UsageError(f"the archive of this log is in {recorded_directory}: name that folder, or move it")
+            return
+        last_segment = ExportSource(path)
+        if last_segment.facts != self._log.facts:
+            raise UsageError(f"{directory} has the archive of another log: name a new folder")
+        for partition in self._log.partitions:
+            first, end = last_segment.partition(partition).bounds(self._decisions_topic)
+            if not first <= self.read_start_offset(partition) <= end:
+                raise UsageError(
+                    f"{path} does not end where the log begins: a segment is missing, or the log is an older "
+                    "copy. Move the folder away to begin a new archive"
+                )
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Create the directory and lock it against other runs. Required by all methods that write."""
+        try:
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            sync_to_disk(self.directory.parent)
+            descriptor = os.open(self.directory, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                if not try_lock(descriptor):
+                    raise UsageError(f"another `epochfence archive` writes to {self.directory}")
+                self._remove_leftovers()
+                try:
+                    yield
+                finally:
+                    # If the disk filled up, a partial segment would keep it full.
+                    shutil.rmtree(self.directory / _TEMP_NAME, ignore_errors=True)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            raise UsageError(f"cannot write {error.filename or self.directory}: {error.strerror}") from None
+
+    def _remove_leftovers(self) -> None:
+        """Delete the partial and superseded segments. Their records are in the log or in a replacement."""
+        for path in (self.directory / _TEMP_NAME, *list_superseded_segments(self.directory)):
+            if path.exists():
+                shutil.rmtree(path)
+
+    def write_next(
+        self, max_offsets: Mapping[int, int], extents: Mapping[int, Extent], progress: ProgressCallback
+    ) -> Path | None:
+        """Write the log's oldest records as the next segment. Return None if no complete transaction is left.
+
+        For each partition, `extents` says where the log starts, and `max_offsets` bounds the archived `decisions`.
+        """
+        ends, has_transactions = {}, False
+        for partition, limit in max_offsets.items():
+            ends[partition] = begin = self.read_start_offset(partition)
+            for end, _ in read_checkpoints(self._log, partition, begin, limit):
+                ends[partition], has_transactions = end, True
+                if end - begin >= SEGMENT_DECISIONS:
+                    break
+        if not has_transactions:
+            return None
+        name = format_segment_name(
+            1 if (last_segment := self.last_segment) is None else parse_segment_number(last_segment) + 1
+        )
+        return self._write_segment(_TruncatedLog(self._log, extents, ends), name, progress)
+
+    def _write_segment(self, source_log: Archive, name: str, progress: ProgressCallback) -> Path:
+        temp_path, path = self.directory / _TEMP_NAME, self.directory / name
+        ends = (
+            source_log.partition(partition).bounds(self._decisions_topic).high_watermark
+            for partition in source_log.partitions
+        )
+        export(
+            source_log,
+            temp_path,
+            RequestedRange(to_offset=max(ends)),
+            lambda partition, topic, count: progress(f"segment {name}, partition {partition}: {count:,} of {topic}"),
+        )
+        progress(f"segment {name}: verifying")
+        contradiction = prove(ExportSource(temp_path)).contradiction
+        if contradiction is not None:
+            raise LogError(f"the old records do not verify, so they stay where they are: {contradiction}")
+        temp_path.rename(path)
+        sync_to_disk(self.directory)
+        return path
+
+    def compare_with_log(self, path: Path, segment: Archive, partition: int) -> dict[str, int]:
+        """Return the segment's end offset for each topic of a partition, `decisions` first.
+
+        Raises LogError unless the segment matches every record that the log has before these offsets.
+        """
+        live, exported = self._log.partition(partition), segment.partition(partition)
+        topics = self._decisions_topic, *self._log.facts.input_topics
+        ends = {topic: exported.bounds(topic).high_watermark for topic in topics}
+        for topic, end in ends.items():
+            begin = live.bounds(topic).earliest
+            pairs = zip_longest(exported.read(topic, begin, end), live.read(topic, begin, end)) if begin < end else ()
+            if any(archived != original for archived, original in pairs):
+                raise LogError(f"{path} differs from the log in {topic}[{partition}], so these records stay in the log")
+        return ends
+
+    def erase_bodies(self, cutoff_ms: int, progress: ProgressCallback) -> None:
+        """Rewrite the segments without the bodies older than `cutoff_ms`.
+
+        Call this only after their records are deleted from the log, which they will no longer match.
+        """
+        for path in list_segments(self.directory):
+            if path.name.endswith(WITHOUT_BODIES_SUFFIX):
+                continue
+            progress(f"segment {path.name}: erasing bodies")
+            erased = ErasedLogView(ExportSource(path), cutoff_ms)
+            if not erased.erases_any:
+                return
+            name = format_segment_name(parse_segment_number(path), cutoff_ms, is_all_erased=erased.erases_all)
+            # Names sort by how much is erased, so this skips segments already erased at least as far.
+            if name > path.name:
+                self._write_segment(erased, name, progress)
+                self._remove_leftovers()
+
+
+class _TruncatedLog:
+    """An `Archive` view that hides each partition's decisions from its offset in `ends` onwards."""
+
+    def __init__(self, log: Archive, extents: Mapping[int, Extent], ends: Mapping[int, int]) -> None:
+        self._log, self._ends = log, ends
+        self.prefix, self.facts, self.lookup = log.prefix, log.facts, log.lookup
+        self.partitions = extents
+
+    def partition(self, number: int) -> PartitionHistory:
+        return _TruncatedHistory(self._log.partition(number), self.facts.decisions_topic, self._ends[number])
+
+
+class _TruncatedHistory:
+    def __init__(self, history: PartitionHistory, topic: str, end: int) -> None:
+        self._history, self._topic, self._end = history, topic, end
+
+    def bounds(self, topic: str) -> Bounds:
+        bounds = self._history.bounds(topic)
+        return bounds._replace(high_watermark=self._end) if topic == self._topic else bounds
+
+    def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        return self._history.read(topic, start, min(end, self._end) if topic == self._topic else end)

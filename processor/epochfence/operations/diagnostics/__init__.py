@@ -1,0 +1,1 @@
+"""The checks of `epochfence doctor`. Start at `doctor.py`."""

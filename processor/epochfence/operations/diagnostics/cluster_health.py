@@ -1,0 +1,168 @@
+"""`doctor` checks for the Kafka cluster itself: its controller, replicas, topic configuration and clocks."""
+
+from collections.abc import Iterator, Sequence
+
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
+
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, find_missing_acls, get_required_acls, raise_for_missing_acls
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, fetch_offset_info, wait_for_response
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.topic_requirements import TUNING_SETTINGS, TopicRequirements
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
+from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
+from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
+
+_INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state")
+_SAFE_REPLICATION_FACTOR = 3
+_CLOCK_TOLERANCE_MS = 2_000
+_MAX_TIMESTAMP: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyped-call]
+
+
+def require_acls(admin: AdminClient, role: Role, prefix: str, resource_types: Sequence[str] = (TOPIC, GROUP)) -> None:
+    """Raise AccessError if an ACL needed by `doctor` or `repair` is missing.
+
+    The operator's WRITE ACLs are skipped, because only `resolve` needs them.
+    """
+    resolve_only = {acl for acl in get_required_acls("operator", prefix) if acl.operation == "WRITE"}
+    raise_for_missing_acls(
+        role, [acl for acl in find_missing_acls(admin, role, prefix, resource_types) if acl not in resolve_only]
+    )
+
+
+def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report: DoctorReport) -> None:
+    """Add the cluster's findings to `report`. Raises ClusterError if no broker responds."""
+    description = wait_for_response("describe the cluster", admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT_S))
+    metadata = call_kafka(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S))
+    controller = description.controller
+    report.details["brokers"] = sorted(metadata.brokers)
+    report.details["controller"] = None if controller is None else controller.id
+    if controller is None:
+        message = "the cluster has no controller, so no topic and no leader can change: check the controllers"
+        report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", message)])
+    log_topics = [topic_name(settings.topic_prefix, name) for name in load_topic_specs()]
+    for topic in (*log_topics, *_INTERNAL_TOPICS):
+        if topic in metadata.topics:
+            report.add(_check_replicas(metadata.topics[topic], settings.topic_prefix))
+    report.add(_check_internal_topics(metadata))
+    prefix = settings.topic_prefix
+    comparison = compare_topics(
+        admin, reader_config(settings, bootstrap), prefix, requirements=TopicRequirements.from_settings(settings)
+    )
+    report.add(
+        _diagnose_difference(difference, prefix) for difference in comparison.differences if not difference.is_schema
+    )
+    report.add(_diagnose_missing_schemas([difference for difference in comparison.differences if difference.is_schema]))
+    report.add(
+        Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", note) for note in comparison.format_warnings()
+    )
+    report.add(_check_clocks(admin, metadata, settings.topic_prefix))
+
+
+def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
+    """Report partitions that are leaderless or under-replicated."""
+    name = topic.topic or ""
+    spec = None
+    if name.startswith(prefix):
+        spec = load_topic_specs().get(name.removeprefix(prefix))
+    for partition_id, partition in sorted(topic.partitions.items()):
+        subject = f"{name}[{partition_id}]"
+        out_of_sync = sorted(set(partition.replicas) - set(partition.isrs))
+        if partition.leader < 0:
+            message = f"it has no leader, so it cannot be read or written: start broker {_format_brokers(out_of_sync)}"
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
+        elif spec is not None and len(partition.isrs) < _get_min_isr(spec.min_insync_replicas.cluster, partition):
+            message = (
+                f"{len(partition.isrs)} of {len(partition.replicas)} copies are in sync, so no record can be written "
+                f"with acks=all: start broker {_format_brokers(out_of_sync)}"
+            )
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC, subject, message)
+        elif out_of_sync:
+            message = f"the copies on broker {_format_brokers(out_of_sync)} are not in sync: check that it runs and is not too slow"
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED, subject, message)
+
+
+def _get_min_isr(replicated_min_isr: int, partition: PartitionMetadata) -> int:
+    if len(partition.replicas) > 1:
+        return replicated_min_isr
+    return 1
+
+
+def _format_brokers(brokers: list[int]) -> str:
+    return ", ".join(map(str, brokers)) or "that had it"
+
+
+def _check_internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
+    """Report a low replication factor on Kafka's internal topics, where losing a broker can stop all commits."""
+    if len(metadata.brokers) < _SAFE_REPLICATION_FACTOR:
+        return
+    for name in _INTERNAL_TOPICS:
+        topic = metadata.topics.get(name)
+        replica_count = 0
+        if topic:
+            replica_count = min((len(p.replicas) for p in topic.partitions.values()), default=0)
+        if 0 < replica_count < _SAFE_REPLICATION_FACTOR:
+            message = (
+                f"it has {replica_count} copies on {len(metadata.brokers)} brokers, and every commit needs it: give it "
+                f"{_SAFE_REPLICATION_FACTOR} with Kafka's kafka-reassign-partitions"
+            )
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.INTERNAL_TOPIC, name, message)
+
+
+def _diagnose_difference(difference: TopicDifference, prefix: str) -> Diagnosis:
+    non_fatal_severity = Severity.NOTE if difference.what in TUNING_SETTINGS else Severity.WARNING
+    severity = Severity.CRITICAL if difference.blocks_startup(prefix) else non_fatal_severity
+    message = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
+    return Diagnosis(severity, DiagnosisKind.TOPIC, difference.topic, message)
+
+
+def _diagnose_missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Diagnosis]:
+    """Report all missing schemas as one finding, because externally created topics lack all of them."""
+    if missing:
+        first = missing[0]
+        suffix = ""
+        if len(missing) > 1:
+            suffix = f", as are {len(missing) - 1} more"
+        yield Diagnosis(
+            Severity.WARNING, DiagnosisKind.TOPIC, first.topic, f"{first.what} is missing{suffix}: {first.remedy}"
+        )
+
+
+def _check_clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
+    """Report brokers whose newest record has a timestamp in the future.
+
+    A slow clock cannot be detected this way, because the record may simply be old.
+    """
+    topics = [
+        name for name in (topic_name(prefix, short_name) for short_name in INPUT_TOPICS) if name in metadata.topics
+    ]
+    specs = {
+        TopicPartition(topic, partition_id): _MAX_TIMESTAMP
+        for topic in topics
+        for partition_id, partition in metadata.topics[topic].partitions.items()
+        if partition.leader >= 0
+    }
+    if not specs:
+        return
+    skew_by_broker: dict[int, int] = {}
+    for tp, newest in fetch_offset_info("ask for the newest records of the inputs", admin, specs).items():
+        leader = metadata.topics[tp.topic].partitions[tp.partition].leader
+        skew_by_broker[leader] = max(skew_by_broker.get(leader, 0), newest.timestamp - wall_clock_ms())
+    for broker, skew_ms in sorted(skew_by_broker.items()):
+        if skew_ms > _CLOCK_TOLERANCE_MS:
+            message = (
+                f"its clock is {skew_ms / 1000:.0f} s ahead of this machine's, so a result may be decided after a "
+                "timeout that came later: check NTP on both"
+            )
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.CLOCK, f"broker {broker}", message)
+
+
+def list_input_partitions(partition_count: int, prefix: str) -> list[TopicPartition]:
+    return [TopicPartition(topic_name(prefix, name), n) for name in INPUT_TOPICS for n in range(partition_count)]
+
+
+def list_call_partitions(partition_count: int, prefix: str) -> list[TopicPartition]:
+    """Return every partition of the six topics that are keyed by call id."""
+    return [TopicPartition(topic_name(prefix, name), n) for name in CALL_TOPICS for n in range(partition_count)]

@@ -1,0 +1,287 @@
+"""`epochfence doctor`: read-only health checks for a Kafka cluster or a SQLite log.
+
+`run_checks` collects the findings of the `check_*` functions, here and in the sibling modules, into one report. A
+cluster is sampled twice, because stalled partitions and hanging transactions only show over time.
+"""
+
+import json
+import shutil
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from confluent_kafka.admin import AdminClient
+
+from epochfence.engine.hot_path import get_hot_path_mode
+from epochfence.engine.kafka.ownership import get_owned_partitions
+from epochfence.engine.process.status_server import parse_worker_address
+from epochfence.errors import LogError, UsageError
+from epochfence.log.file.database import TOPICS, LogFile
+from epochfence.log.file.file_system_checks import validate_log_path
+from epochfence.log.file.paths import is_file_address, resolve_log_path, to_file_address
+from epochfence.log.file.processor_launcher import fetch_processor_pid
+from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
+from epochfence.log.kafka.extra_partitions import find_extra_partitions
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.open_transactions import OpenTransaction
+from epochfence.log.kafka.options import group_offsets_config, reader_config
+from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
+from epochfence.log.kafka.topic_requirements import TopicRequirements
+from epochfence.operations.consumer_group_lag import (
+    InputOffsets,
+    InputPartition,
+    check_deleted_inputs,
+    check_lag,
+    check_members,
+    fetch_group_description,
+    fetch_input_offsets,
+    get_member_name,
+)
+from epochfence.operations.diagnostics.cluster_health import (
+    check_cluster,
+    list_call_partitions,
+    list_input_partitions,
+    require_acls,
+)
+from epochfence.operations.diagnostics.cluster_requirements import check_requirements
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
+from epochfence.operations.diagnostics.open_transactions import (
+    check_stable_offsets,
+    check_transactions,
+    fetch_open_transactions,
+)
+from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inputs
+from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
+from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
+
+SAMPLE_INTERVAL_S = 3.0
+"""Longer than a commit takes. `commit_interval_ms` is added to it."""
+_HTTP_TIMEOUT_S = 5.0
+_INTEGRITY_CHECK_MAX_BYTES = 100 << 20
+"""An integrity check reads every page, which takes under a second up to this size."""
+_LOW_DISK_SPACE_BYTES = 256 << 20
+
+
+def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> DoctorReport:
+    """Run all checks. A large SQLite file is only checked for corruption if `whole_file` is set.
+
+    Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
+    file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
+    """
+    report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})
+    if is_file_address(bootstrap):
+        _check_file(settings, resolve_log_path(bootstrap), report, whole_file)
+        return report
+    admin = open_admin(settings, bootstrap)
+    # Called for validation only: an invalid setting should raise rather than become a finding.
+    TopicRequirements.from_settings(settings)
+    has_coordinators = check_requirements(admin, settings, bootstrap, report)
+    meets_requirements = report.is_healthy
+    require_acls(admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,))
+    check_cluster(admin, settings, bootstrap, report)
+    report.add(_check_schema_registry(settings))
+    if not has_coordinators:
+        return report
+    try:
+        topic_metadata = fetch_topic_metadata(
+            admin, reader_config(settings, bootstrap), settings.topic_prefix, reject_copy=True
+        )
+    except LogError as error:
+        report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
+        return report
+    except UsageError:
+        # Missing topics or partitions are already reported, and the remaining checks need them.
+        if meets_requirements:
+            message = "its brokers show no obstacle for a processor. The other checks need the topics"
+            report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", message)])
+        return report
+    report.details["partition_count"] = topic_metadata.partition_count
+    _check_processing(admin, settings, bootstrap, topic_metadata, report)
+    return report
+
+
+def _check_processing(
+    admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts, report: DoctorReport
+) -> None:
+    """Sample offsets and open transactions twice, then check the consumer group, its lag and the pending calls."""
+    group = f"{settings.topic_prefix}processor"
+    prefix = settings.topic_prefix
+    inputs = list_input_partitions(topic_metadata.partition_count, prefix)
+    topic_partitions = list_call_partitions(topic_metadata.partition_count, prefix)
+    interval_s = SAMPLE_INTERVAL_S + settings.commit_interval_ms / 1000
+    offsets_config = group_offsets_config(settings, bootstrap, stable=False)
+    before = fetch_input_offsets(admin, offsets_config, inputs)
+    open_before, listing_error = fetch_open_transactions(settings, bootstrap, topic_partitions)
+    time.sleep(interval_s)
+    after = fetch_input_offsets(admin, offsets_config, inputs)
+    open_after: list[OpenTransaction] = []
+    if listing_error is None:
+        open_after, listing_error = fetch_open_transactions(settings, bootstrap, topic_partitions)
+    description = fetch_group_description(admin, group)
+    report.details["group"] = {
+        "name": group,
+        "state": description.state.name,
+        "members": {
+            get_member_name(member): get_owned_partitions(topic_metadata, member.assignment.topic_partitions)
+            for member in description.members
+        },
+    }
+    report.details["lag"] = [_lag_to_json(tp, offsets) for tp, offsets in sorted(after.items())]
+    report.details["transactions"] = [transaction._asdict() for transaction in open_after]
+    # If partitions were added later, the assignor splits the inputs, and only `tool-calls` determines ownership.
+    if find_extra_partitions(admin, topic_metadata):
+        inputs = [tp for tp in inputs if tp.topic == topic_metadata.input_topics[0]]
+    report.add(check_members(group, description, inputs))
+    report.add(check_deleted_inputs(after))
+    if description.members:
+        report.add(check_lag(before, after, interval_s, _make_record_probe(admin, settings, bootstrap)))
+    report.add(check_transactions(open_before, open_after, after))
+    if listing_error is not None:
+        report.add(check_stable_offsets(before, after, interval_s, listing_error))
+    slots = {get_member_name(member) for member in description.members}
+    report.add(_check_readiness(settings, slots))
+    report.add(check_waiting_calls(settings, bootstrap, wall_clock_ms()))
+    report.add(check_rejected_inputs(settings, bootstrap, wall_clock_ms()))
+
+
+def _lag_to_json(tp: InputPartition, offsets: InputOffsets) -> dict[str, Any]:
+    return {
+        "topic": tp[0],
+        "partition": tp[1],
+        **offsets._asdict(),
+        "lag": offsets.lag,
+        "held_back": offsets.held_back,
+    }
+
+
+def _make_record_probe(admin: AdminClient, settings: Settings, bootstrap: str) -> Any:
+    """Return a function that tests whether an offset range contains a committed record."""
+
+    def has_record(topic: str, partition: int, start: int, end: int) -> bool:
+        history = KafkaHistory(partition, admin, reader_config(settings, bootstrap))
+        return next(iter(history.read(topic, start, end)), None) is not None
+
+    return has_record
+
+
+# ---- HTTP checks -----------------------------------------------------------------------------------------------------
+
+
+def _check_schema_registry(settings: Settings) -> Iterator[Diagnosis]:
+    for url in filter(None, (settings.schema_registry_url or "").split(",")):
+        display_url = url.rpartition("@")[2].removeprefix("http://").removeprefix("https://")
+        reason = _probe_url(url.strip().rstrip("/") + "/schemas/types")
+        if reason is not None:
+            message = f"the schema registry does not answer ({reason}), and events that need it wait: start it"
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.REGISTRY, display_url, message)
+
+
+def _probe_url(url: str) -> str | None:
+    """Return why the URL is unavailable, or None. A 4xx counts as available, since no credentials are sent."""
+    scheme, _, rest = url.partition("://")
+    try:
+        with urllib.request.urlopen(f"{scheme}://{rest.rpartition('@')[2]}", timeout=_HTTP_TIMEOUT_S):
+            return None
+    except urllib.error.HTTPError as error:
+        if error.code < 500:
+            return None
+        return f"HTTP {error.code}"
+    except (OSError, ValueError) as error:
+        return _describe_error(error)
+
+
+def _describe_error(error: OSError | ValueError) -> str:
+    return str(error.reason if isinstance(error, urllib.error.URLError) else error)
+
+
+def _check_readiness(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
+    """Query /ready on each local worker, if `metrics_address` is set explicitly.
+
+    `slots` holds the group members' names, which have the form `<settings.slot>-<worker number>`.
+    """
+    if "metrics_address" not in settings.model_fields_set or not settings.metrics_address:
+        return
+    worker_ids = {slot.rpartition("-")[2] for slot in slots if slot.rpartition("-")[0] == settings.slot}
+    for worker in sorted(int(worker_id) for worker_id in worker_ids if worker_id.isdigit()) or [0]:
+        host, port = parse_worker_address(settings.metrics_address, worker)
+        if port == 0:
+            # The workers listen on ephemeral ports, which cannot be discovered from here.
+            return
+        subject = f"slot {settings.slot}-{worker} at {host}:{port}"
+        if ":" in host:
+            host = f"[{host}]"  # IPv6
+        message, throttled = _fetch_readiness(f"http://{host}:{port}/ready")
+        if message is not None:
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NOT_READY, subject, message)
+        for client in throttled:
+            message = f"a quota throttles its {client}, so decisions come later: ask for a higher {client}_byte_rate"
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.QUOTA, subject, message)
+
+
+def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
+    """Return (why the worker is not ready or None, its Kafka clients that are throttled by a quota)."""
+    try:
+        with urllib.request.urlopen(url, timeout=_HTTP_TIMEOUT_S) as response:
+            return None, _parse_list_field(response.read(65_536), "throttled")
+    except urllib.error.HTTPError as error:
+        body = error.read(65_536)
+        reason = "; ".join(_parse_list_field(body, "why")) or f"HTTP {error.code}"
+        return f"it is not ready ({reason}): see its log", _parse_list_field(body, "throttled")
+    except (OSError, ValueError) as error:
+        return (
+            f"it does not answer ({_describe_error(error)}): check that it runs, and that metrics_address is right",
+            [],
+        )
+
+
+def _parse_list_field(body: bytes, field: str) -> list[str]:
+    try:
+        return [str(item) for item in json.loads(body)[field]]
+    except (ValueError, KeyError, TypeError):
+        return []
+
+
+# ---- SQLite checks ---------------------------------------------------------------------------------------------------
+
+
+def _check_file(settings: Settings, path: Path, report: DoctorReport, whole_file: bool) -> None:
+    with LogFile(path, prefix=settings.topic_prefix) as log:
+        report.details["file"] = {
+            "bytes": path.stat().st_size,
+            "free_bytes": shutil.disk_usage(path.parent).free,
+            "processor": fetch_processor_pid(path),
+            "records": {
+                topic: sum(log.end_offset(topic, partition) for partition in range(log.topic_metadata.partition_count))
+                for topic in TOPICS
+            },
+        }
+        report.add(_check_file_system(path, report.details["file"]["free_bytes"]))
+        should_check_integrity = whole_file or path.stat().st_size <= _INTEGRITY_CHECK_MAX_BYTES
+        if not should_check_integrity:
+            message = "it is large, so it was not searched for damage: `epochfence doctor --whole-file` does that"
+            report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), message)])
+        corruption = log.check_integrity() if should_check_integrity else ""
+        if corruption:
+            message = f"SQLite finds damage ({corruption}): restore it from a copy, or export what can be read"
+            report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), message)])
+            return
+    report.add(check_waiting_calls(settings, to_file_address(path), wall_clock_ms()))
+    report.add(check_rejected_inputs(settings, to_file_address(path), wall_clock_ms()))
+
+
+def _check_file_system(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
+    try:
+        validate_log_path(path)
+    except UsageError as error:
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
+    if free_bytes < _LOW_DISK_SPACE_BYTES:
+        message = (
+            f"its disk has {free_bytes >> 20:,} MiB left, and the log grows: make room, or run `epochfence archive`"
+        )
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.FILE, str(path), message)

@@ -1,0 +1,168 @@
+"""`doctor` checks on the calls in the epoch table. They report two problems:
+
+- Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
+- Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from epochfence.audit.archive import open_source_log
+from epochfence.audit.escalated_calls import find_tools_without_undo, read_unfinished_calls
+from epochfence.audit.render.messages import (
+    format_alert,
+    format_non_final_undo_warning,
+    format_outstanding_effects,
+)
+from epochfence.audit.report import Report, make_report
+from epochfence.audit.time_ranges import TimeRange
+from epochfence.errors import EpochfenceError, LogError
+from epochfence.log.discovery import format_log_options
+from epochfence.log.kafka.reader import Stopped
+from epochfence.log.topics import topic_name
+from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.protocol.records import CallRecord
+from epochfence.settings import Settings
+from epochfence.stories.dispatches import waits_for_compensator
+from epochfence.text.printable import printable
+
+UNDO_OVERDUE_S = 60.0
+"""A running compensator responds well within this time."""
+_SCAN_TIMEOUT_S = 10.0
+"""Applies separately to each scan of the table or the decisions."""
+
+
+class _CallSummary(NamedTuple):
+    """The parts of a CallRecord that these checks keep in memory."""
+
+    partition: int
+    call_id: str
+    tool: str
+    opened_at_ms: int
+    live_since_ms: int
+    is_undo_overdue: bool
+    may_have_effect: bool
+    has_late_effect: bool
+    """Whether the call is flagged, or a success arrived after it committed under `orphans = REPORT`."""
+    is_flagged: bool
+    """Whether a late effect may remain that cannot be undone, because rules version 1 dropped the arguments."""
+    is_being_undone: bool
+
+
+def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
+    """Report outstanding effects and overdue undos. Raises ClusterError."""
+    topic = topic_name(settings.topic_prefix, "epoch-table")
+    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+    calls: list[_CallSummary] = []
+    try:
+        log = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
+        for partition in log.partitions:
+            calls_by_key: dict[bytes | None, _CallSummary] = {}
+            for log_record, record in read_unfinished_calls(log, partition):
+                calls_by_key.pop(log_record.key, None)
+                call = None
+                if record is not None:
+                    call = _summarize_call(partition, record, now_ms)
+                if call is not None and (call.is_undo_overdue or call.may_have_effect):
+                    calls_by_key[log_record.key] = call
+            # Only use fully read partitions, because a later record may supersede an earlier one.
+            calls += calls_by_key.values()
+    except Stopped:
+        message = f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so not all calls were checked"
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
+    except LogError as error:
+        message = f"a record in it cannot be read ({error.__cause__ or error}), so not all calls were checked"
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
+    yield from _diagnose_outstanding_effects(settings, address, [call for call in calls if call.may_have_effect], topic)
+    overdue = [call for call in calls if call.is_undo_overdue]
+    if overdue:
+        yield _diagnose_overdue_undos(overdue, topic, now_ms)
+
+
+def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
+    awaits_undo = waits_for_compensator(record)
+    is_old = now_ms - record.live_since_ms > UNDO_OVERDUE_S * 1000
+    is_flagged = record.has_flagged_effect
+    return _CallSummary(
+        partition,
+        record.call_id,
+        record.tool,
+        record.opened_at_ms,
+        record.live_since_ms,
+        is_undo_overdue=awaits_undo and is_old,  # an escalated call waits for an operator instead
+        may_have_effect=record.may_stand or is_flagged,
+        has_late_effect=record.has_reported_effect or is_flagged,
+        is_flagged=is_flagged,
+        is_being_undone=awaits_undo and not is_old,
+    )
+
+
+def _diagnose_outstanding_effects(
+    settings: Settings, bootstrap: str, calls: list[_CallSummary], topic: str
+) -> Iterator[Diagnosis]:
+    """Report effects that may still exist. This is critical unless all of them are being undone."""
+    late_calls = [call for call in calls if call.has_late_effect]
+    report = None
+    if late_calls:
+        report = _build_audit_report(settings, bootstrap, late_calls)
+    if report is not None:
+        # Only the decisions show whether a flagged effect landed before or after its undo succeeded.
+        outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
+        calls = [call for call in calls if not call.is_flagged or (call.partition, call.call_id) in outstanding]
+    if not calls:
+        return
+    count_by_tool = Counter[str | None](call.tool for call in calls)
+    if all(call.is_being_undone for call in calls):
+        message = f"{format_outstanding_effects(count_by_tool)}; all are being compensated now"
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, message)
+        return
+    flagged_by_tool = Counter[str | None](call.tool for call in calls if call.is_flagged)
+    yield Diagnosis(
+        Severity.CRITICAL,
+        DiagnosisKind.MAY_STAND,
+        topic,
+        format_alert(
+            count_by_tool,
+            flagged_by_tool,
+            _read_tools_without_undo(settings, bootstrap, calls),
+            format_log_options(settings, bootstrap),
+        ),
+    )
+    if report is None:
+        return
+    for tool_calls in report.not_final:
+        message = format_non_final_undo_warning(*tool_calls)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
+
+
+def _read_tools_without_undo(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> set[str]:
+    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+    try:
+        log = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        return find_tools_without_undo(log, ((call.tool, call.call_id, call.opened_at_ms) for call in calls))
+    except (EpochfenceError, Stopped):
+        return set()
+
+
+def _build_audit_report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> Report | None:
+    """Audit the log from when the oldest of these calls opened. Return None on a timeout or error."""
+    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+    since_ms = min(call.opened_at_ms for call in calls)
+    try:
+        log = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        return make_report(log, sorted({call.partition for call in calls}), TimeRange(since_ms))
+    except (EpochfenceError, Stopped):
+        return None
+
+
+def _diagnose_overdue_undos(overdue: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:
+    oldest = min(overdue, key=lambda call: call.live_since_ms)
+    subject = f"{len(overdue)} calls have" if len(overdue) > 1 else "a call has"
+    message = (
+        f"{subject} been waiting for an undo for more than {UNDO_OVERDUE_S:.0f} s. The oldest is "
+        f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "
+        f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that its agent or compensator is running"
+    )
+    return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, message)

@@ -1,0 +1,1 @@
+"""Restores an export into an empty log, for `epochfence import`."""

@@ -1,0 +1,139 @@
+"""`epochfence import` for Kafka: write an export into empty topics.
+
+1. Switch the input topics and `decisions` to CreateTime, so that records keep their timestamps. The processor refuses
+   to start on such topics, so it never sees a partial import.
+2. Write each record at its original offset (writer.py). Decisions go first: even a processor that skips the
+   topic checks rejects decisions whose events are missing.
+3. Switch the topics back to LogAppendTime.
+
+After a crash, the next run finds CreateTime still set, compares the topics with the export, and writes the rest.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
+
+from epochfence.audit.import_warnings import count_skipped_offsets
+from epochfence.errors import UsageError
+from epochfence.log.interface import LogRecord
+from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, wait_for_response
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.propagation import wait_for_every_broker
+from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
+from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
+from epochfence.operations.consumer_group_lag import has_members
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.writer import ImportWriter, WriteStep, plan_write_steps
+from epochfence.settings import Settings
+
+_TIMESTAMP_TYPE = "message.timestamp.type"
+_TIMESTAMPED_TOPICS = (DECISIONS, *INPUT_TOPICS)
+_FLUSH_S = 120.0
+
+
+class ClusterImport:
+    """An import into the configured topics. Raises UsageError if they are missing, in use or not empty."""
+
+    def __init__(self, settings: Settings, bootstrap: str) -> None:
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self._prefix = settings.topic_prefix
+        self._admin = open_admin(settings, bootstrap)
+        consumer_config = reader_config(settings, bootstrap)
+        self._topic_metadata = fetch_topic_metadata(self._admin, consumer_config, self._prefix)
+        self._histories = [
+            KafkaHistory(partition, self._admin, consumer_config, lambda: False)
+            for partition in range(self._topic_metadata.partition_count)
+        ]
+        self._require_no_processors()
+        if not self._was_interrupted():
+            for topic in (*_TIMESTAMPED_TOPICS, EPOCH_TABLE):
+                if any(history.bounds(self._prefix + topic).high_watermark for history in self._histories):
+                    raise self._not_empty_error(topic)
+
+    def _not_empty_error(self, topic: str) -> UsageError:
+        return UsageError(
+            f"{self._prefix}{topic} is not empty, and does not hold an unfinished import of this export: import into "
+            "new topics. Nothing was written"
+        )
+
+    def _require_no_processors(self) -> None:
+        if has_members(self._admin, f"{self._prefix}processor"):
+            raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
+
+    def _was_interrupted(self) -> bool:
+        """Return whether an unfinished import left any topic set to CreateTime."""
+        resources = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMESTAMPED_TOPICS]
+        for topic, future in self._admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S).items():
+            required_acl = f"DESCRIBE_CONFIGS on the topic {topic.name}"
+            entry = wait_for_response(f"ask for the settings of {topic.name}", future, required_acl).get(
+                _TIMESTAMP_TYPE
+            )
+            if entry is not None and entry.value == "CreateTime":
+                return True
+        return False
+
+    def run(self, source: ImportSource) -> None:
+        """Write the export. Safe to retry after a ClusterError."""
+        self._validate_source(source)
+        # Check again: a processor may have started while the export was being verified.
+        self._require_no_processors()
+        partitions = range(self._topic_metadata.partition_count)
+        has_gaps = count_skipped_offsets(source.manifest) > 0
+        writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
+        steps_by_topic = {
+            topic: {partition: self._plan_remaining_steps(source, topic, partition) for partition in partitions}
+            for topic in _TIMESTAMPED_TOPICS
+        }
+        self._set_timestamp_type("CreateTime")
+        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.read_schemas().items()))
+        for topic, steps_by_partition in steps_by_topic.items():
+            writer.run_steps(self._prefix + topic, steps_by_partition)
+        # The table is keyed, so writing it again after an interruption is harmless.
+        for partition in partitions:
+            writer.append(
+                self._prefix + EPOCH_TABLE, partition, source.read_records(EPOCH_TABLE, partition, self._topic_metadata)
+            )
+        self._set_timestamp_type("LogAppendTime")
+
+    def _validate_source(self, source: ImportSource) -> None:
+        count = source.topic_metadata.partition_count
+        if count != self._topic_metadata.partition_count:
+            raise UsageError(
+                f"the export has {count} partitions, and the topics have {self._topic_metadata.partition_count}: create them "
+                f"with `epochfence topics apply --partitions {count}`. Nothing was written"
+            )
+        if source.kafka_import_blocker is not None:
+            raise UsageError(f"{source.kafka_import_blocker}: import the export into a file. Nothing was written")
+
+    def _plan_remaining_steps(self, source: ImportSource, topic: str, partition: int) -> Iterator[WriteStep]:
+        """Plan the writes, skipping what an earlier attempt wrote. Raises UsageError if the topic has other records."""
+        history = self._histories[partition]
+        name = self._prefix + topic
+        end = history.bounds(name).high_watermark
+        expected = source.read_records(topic, partition, self._topic_metadata)
+        written_count = 0
+        for actual in history.read(name, 0, end):
+            if actual != next(expected, None):
+                raise self._not_empty_error(topic)
+            written_count += 1
+        # Use a fresh, lazy iterator. Reusing `expected` would keep the files of all topics open at once.
+        return plan_write_steps(
+            islice(source.read_records(topic, partition, self._topic_metadata), written_count, None), end
+        )
+
+    def _set_timestamp_type(self, value: str) -> None:
+        names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]
+        entry = ConfigEntry(_TIMESTAMP_TYPE, value, incremental_operation=AlterConfigOpType.SET)
+        resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
+        for topic, future in self._admin.incremental_alter_configs(
+            resources, request_timeout=RESPONSE_TIMEOUT_S
+        ).items():
+            wait_for_response(
+                f"set {_TIMESTAMP_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}"
+            )
+        brokers = call_kafka("list the brokers", lambda: self._admin.list_topics(names[0], RESPONSE_TIMEOUT_S)).brokers
+        wait_for_every_broker(self._admin, list(brokers), {name: {_TIMESTAMP_TYPE: value} for name in names})

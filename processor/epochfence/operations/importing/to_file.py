@@ -1,0 +1,112 @@
+"""`epochfence import` for SQLite. The log is built under a temporary name and renamed, so the import is atomic."""
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+from typing import cast
+
+from epochfence.engine.file.table import parse_input_ends, parse_table_row
+from epochfence.errors import UsageError
+from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, translate_file_errors
+from epochfence.log.file.history import REGISTRY_KEY_PREFIX
+from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS
+from epochfence.log.interface import LogRecord
+from epochfence.log.topics import DECISIONS, EPOCH_TABLE
+from epochfence.operations.compaction import exclusive_access
+from epochfence.operations.importing.source import ImportSource
+from epochfence.system.clock import wall_clock_ms
+from epochfence.system.files import sync_to_disk
+
+_BATCH_RECORDS = 5_000
+_BATCH_BYTES = 8 << 20
+_SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")
+
+
+def require_empty_log(path: Path) -> None:
+    """Raise UsageError if `path` holds a log with records. A missing file is fine."""
+    if path.exists() and path.stat().st_size:
+        with LogFile(path) as log:
+            partitions = range(log.topic_metadata.partition_count)
+            if any(log.end_offset(topic, partition) for topic in TOPICS for partition in partitions):
+                raise UsageError(f"the log {path} is not empty: name a new file. Nothing was written")
+
+
+def import_to_file(source: ImportSource, path: Path) -> None:
+    """Write the export to `path`. Raises UsageError if that log is in use or not empty, and LogFile's errors."""
+    temp_path = path.with_name(f"{path.name}-importing")
+    with exclusive_access(path), translate_file_errors(path):
+        require_empty_log(path)
+        _require_no_wal(path)
+        # Remove the leftovers of an interrupted import.
+        for suffix in ("", *_SIDECAR_SUFFIXES):
+            temp_path.with_name(temp_path.name + suffix).unlink(missing_ok=True)
+        partition_count = source.topic_metadata.partition_count
+        with LogFile(temp_path, writable=True, prefix=source.manifest.prefix, partitions=partition_count) as log:
+            _write_schemas(source, log)
+            for partition in range(partition_count):
+                _write_partition(source, log, partition)
+            log.vacuum()
+        _require_no_wal(temp_path)
+        _require_no_wal(path)
+        temp_path.replace(path)
+        sync_to_disk(path.parent)
+
+
+def _require_no_wal(path: Path) -> None:
+    """Reject a leftover write-ahead log, which SQLite would apply to the new file."""
+    if path.with_name(f"{path.name}-wal").exists():
+        raise UsageError(f"{path}-wal exists: a program has this log open, or its main file is lost. Name a new file")
+
+
+def _write_schemas(source: ImportSource, log: LogFile) -> None:
+    existing_keys = {key for _, _, key, _ in log.read_rows(SCHEMAS, 0, 0, MAX_OFFSET)}
+    missing = [pair for pair in source.read_schemas().items() if pair[0] not in existing_keys]
+    missing += [
+        (REGISTRY_KEY_PREFIX + name.encode(), text.encode()) for name, text in source.manifest.registry_schemas.items()
+    ]
+    with log.transaction():
+        log.append(
+            SCHEMAS, 0, [(offset, wall_clock_ms(), *pair) for offset, pair in enumerate(missing, len(existing_keys))]
+        )
+
+
+def _write_partition(source: ImportSource, log: LogFile, partition: int) -> None:
+    """Write a partition's events and decisions, pack (compress) the old ones, then write its epoch table."""
+    # Decisions come last, because packing them also packs their events.
+    for topic in PACKED_TOPICS:
+        for batch in _iter_batches(source.read_records(topic, partition, log.topic_metadata)):
+            with log.transaction():
+                log.append(topic, partition, cast(list[Row], batch))
+                while topic == DECISIONS and log.pack(partition, partial(parse_input_ends, source.decoder)):
+                    pass
+    for batch in _iter_batches(source.read_records(EPOCH_TABLE, partition, log.topic_metadata)):
+        with log.transaction():
+            for timestamp_ms, records in groupby(batch, attrgetter("timestamp_ms")):
+                value_by_key: dict[bytes, bytes | None] = {}
+                for _, _, key, value in records:
+                    value_by_key.pop(key or b"", None)
+                    value_by_key[key or b""] = value
+                rows = [
+                    parse_table_row(key, value, source.decoder)
+                    for key, value in value_by_key.items()
+                    if value is not None
+                ]
+                log.write_table(
+                    partition, timestamp_ms, rows, [key for key, value in value_by_key.items() if value is None]
+                )
+
+
+def _iter_batches(records: Iterable[LogRecord]) -> Iterator[list[LogRecord]]:
+    batch = []
+    size_bytes = 0
+    for record in records:
+        batch.append(record)
+        size_bytes += len(record.value or b"")
+        if len(batch) >= _BATCH_RECORDS or size_bytes >= _BATCH_BYTES:
+            yield batch
+            batch = []
+            size_bytes = 0
+    if batch:
+        yield batch

@@ -1,0 +1,102 @@
+"""Tracks an unfinished call, so that clients can schedule its recovery and undo retries.
+
+Times here are those of the decisions, because deadlines and backoffs start when an event is decided. `CallView` uses
+event times, which can be much earlier. A dispatch is a decision's instruction to run the tool or its undo. Each one
+starts an epoch, and a call has a limited number of epochs.
+"""
+
+from dataclasses import dataclass
+
+from epochfence.protocol.conventions.finishing import opens_finishing_call, parse_finished_by
+from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Status, Verdict
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class CallProgress:
+    """A call's progress from the decision that opened or reopened it until `ends_call` is true."""
+
+    opened_at_ms: int | None = None
+    """None if reading started after the call opened."""
+    is_finishing: bool = False
+    """Whether the call is known to use forward recovery: if in doubt, it is completed instead of undone."""
+    aborted_at_ms: int | None = None
+    is_cancelled: bool = False
+    """Whether the caller or an operator no longer wants the effect."""
+    last_result_at_ms: int | None = None
+    has_failed_late: bool = False
+    """Whether the latest result arrived after the abort and reported that its attempt had no effect."""
+    needs_epoch: bool = False
+    """Whether a late effect needs an undo, but the call has run out of epochs."""
+    is_escalated: bool = False
+    undo_failures: int = 0
+    """Failed attempts since the undo was last requested."""
+    first_failed_at_ms: int = 0
+    last_failed_at_ms: int = 0
+    attempt_seq: int = 0
+    """The `seq` of the latest dispatch or failure, which identifies the next undo attempt across replicas."""
+
+    def apply(self, decision: Decision, at_ms: int) -> None:
+        """Apply the call's next decision. `at_ms` is the decision's timestamp in the log."""
+        if decision.dispatch is not None:
+            self._apply_dispatch(decision, decision.dispatch.action, at_ms)
+        if decision.event is EventType.RESULT:
+            self._apply_result(decision, at_ms)
+        elif decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE):
+            self._apply_undo_failure(decision, at_ms)
+        self.is_cancelled |= is_cancellation(decision)
+        self.is_escalated |= decision.verdict is Verdict.ESCALATE or decision.status is Status.ESCALATED
+
+    def _apply_dispatch(self, decision: Decision, action: Action, at_ms: int) -> None:
+        self.is_escalated = False
+        self.needs_epoch = False
+        self.attempt_seq = decision.seq
+        if action is Action.CALL:
+            self.opened_at_ms = at_ms
+            self.is_finishing = opens_finishing_call(decision)
+            return
+        self.aborted_at_ms = self.aborted_at_ms or at_ms
+        if is_new_undo_request(decision):
+            self.undo_failures = 0
+
+    def _apply_result(self, decision: Decision, at_ms: int) -> None:
+        self.last_result_at_ms = at_ms
+        self.is_finishing |= parse_finished_by(decision) is not None
+        is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
+        self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
+        self.needs_epoch |= is_out_of_epochs(decision)
+
+    def _apply_undo_failure(self, decision: Decision, at_ms: int) -> None:
+        if not self.undo_failures:
+            self.first_failed_at_ms = at_ms
+        self.undo_failures += 1
+        self.last_failed_at_ms = at_ms
+        self.attempt_seq = decision.seq
+
+
+def ends_call(decision: Decision) -> bool:
+    """Whether neither the tool nor the undo of a call has work left after this decision."""
+    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled
+
+
+def is_out_of_epochs(decision: Decision) -> bool:
+    """Whether the decision reports a late effect, and could not dispatch its undo because no epoch was left."""
+    return decision.orphaned_effect and decision.unsettled and decision.dispatch is None
+
+
+def is_new_undo_request(decision: Decision) -> bool:
+    """Whether the undo that this decision dispatches is a new request and not a retry."""
+    return decision.event is not EventType.COMPENSATION and decision.cause is not Cause.WATCHDOG
+
+
+def is_cancellation(decision: Decision) -> bool:
+    """Whether the decision accepts a cancellation, which a caller or operator sends as a Timeout event."""
+    if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
+        return False
+    if decision.cause is Cause.OPERATOR:
+        return parse_event_reason(decision.input.event_id).code not in (
+            ReasonCode.LATE_RESULT,
+            ReasonCode.OPERATOR_EPOCH,
+        )
+    return decision.cause is Cause.CANCELLED

@@ -1,0 +1,73 @@
+"""Detects undos that really ran twice, for the processor's metrics.
+
+An OK is a Compensation event that reports success. The processor flags one as DOUBLE_COMPENSATION if another execution
+already sent an OK for the same compensation key. But operators and fences also send an OK to close a call without
+running an undo, so the flag alone overcounts.
+
+For example, an operator closes a call, and then its undo succeeds. That OK is flagged, although the undo ran only once.
+Only an OK from a second undo execution is a repeat.
+"""
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
+
+_MAX_CALLS = 10_000
+_MANUAL_MARKER = ReasonCode.UNDONE_BY_HAND.encode()
+_KEPT_MARKER = KEPT_EXECUTION_ID.encode()
+
+
+class _ClosedWithoutUndo(NamedTuple):
+    incarnation: int | None
+    first_execution_id: str | None = None
+    """The first undo execution that succeeded after the call was closed."""
+
+
+class RepeatedUndoDetector:
+    """Tracks one partition's OKs. Replaying a decision, as after an aborted transaction, gives the same result."""
+
+    def __init__(self) -> None:
+        self._closed_without_undo: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
+
+    def may_be_relevant(self, key: bytes, value: bytes) -> bool:
+        """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
+        return key in self._closed_without_undo or _MANUAL_MARKER in value or _KEPT_MARKER in value
+
+    def observe(self, decision: Decision) -> bool:
+        """Process the next decision, and return whether it shows a repeated undo."""
+        if decision.outcome is not Outcome.OK:
+            return False
+        key = decision.call_id.encode()
+        is_double = decision.reason is Reason.DOUBLE_COMPENSATION
+        if not _is_from_undo(decision):
+            if not is_double:
+                self._store(key, _ClosedWithoutUndo(decision.incarnation))
+            return False
+        if not is_double:
+            if decision.verdict is not Verdict.REJECT:  # the first OK under a new key, after a late effect
+                self._closed_without_undo.pop(key, None)
+            return False
+        closed = self._closed_without_undo.get(key)
+        if closed is None or closed.incarnation != decision.incarnation:
+            return True
+        if closed.first_execution_id is None:
+            self._store(key, closed._replace(first_execution_id=decision.execution_id))
+            return False
+        return closed.first_execution_id != decision.execution_id
+
+    def _store(self, key: bytes, closed: _ClosedWithoutUndo) -> None:
+        self._closed_without_undo[key] = closed
+        self._closed_without_undo.move_to_end(key)
+        if len(self._closed_without_undo) > _MAX_CALLS:
+            self._closed_without_undo.popitem(last=False)
+
+
+def _is_from_undo(decision: Decision) -> bool:
+    return (
+        decision.execution_id != KEPT_EXECUTION_ID
+        and parse_event_reason(decision.input.event_id).code != ReasonCode.UNDONE_BY_HAND
+    )

@@ -1,0 +1,115 @@
+"""Maps the protocol's statuses and flags to the seven call states that users see.
+
+Status COMMITTED needs the most care, because a call commits when either its result or its undo is accepted. A late
+result can still report an effect afterwards (`orphaned_effect`). The call is then `unsettled` until a further undo, the
+clean-up, succeeds.
+"""
+
+from enum import StrEnum
+
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions.resolutions import keeps_effect, opens_operator_epoch, was_kept
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
+
+
+class State(StrEnum):
+    """The user-facing state of a call."""
+
+    RUNNING = "running"
+    """The tool has not returned yet, or a fence is still trying to complete the call."""
+    DONE = "done"
+    """The tool succeeded, and its effect remains."""
+    FAILED = "failed"
+    """The tool had no effect, or did not start."""
+    BEING_UNDONE = "being undone"
+    """The call was aborted or rolled back, and its undo has not succeeded yet."""
+    UNDONE = "undone"
+    """The undo has succeeded, or an operator has undone the effect."""
+    KEPT = "kept"
+    """The call was aborted, but an operator chose to keep its effect, or a fence accepted its late success."""
+    NEEDS_A_PERSON = "needs a person"
+    """Escalated to an operator: an effect may exist, and the processor will dispatch no further undo."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a program or an operator still has to act."""
+        return self in (State.RUNNING, State.BEING_UNDONE, State.NEEDS_A_PERSON)
+
+
+_STATE_BY_STATUS = {
+    Status.INFLIGHT: State.RUNNING,
+    Status.COMPENSATING: State.BEING_UNDONE,
+    Status.CANCELLED: State.FAILED,
+    Status.ESCALATED: State.NEEDS_A_PERSON,
+}
+
+
+def parse_state(name: str) -> State:
+    """Parse a state name, accepting `-` or `_` for spaces. Raises UsageError if it is unknown."""
+    try:
+        return State(name.strip().lower().replace("-", " ").replace("_", " "))
+    except ValueError:
+        names = ", ".join(state.replace(" ", "-") for state in State)
+        raise UsageError(f"{name!r:.60} is no outcome: choose one of {names}") from None
+
+
+def state_after(decision: Decision) -> State | None:
+    """Return the call's state after this decision, or None if it changes nothing or is not about a call.
+
+    A single decision does not reveal forward recovery or a rollback by another call. Use `CallView` for those.
+    """
+    if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
+        return None
+    if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
+        return None
+    if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
+        return None
+    if decision.status is not Status.COMMITTED:
+        return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
+    if decision.dispatch is not None:
+        return State.BEING_UNDONE
+    if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
+        return State.NEEDS_A_PERSON
+    if decision.event is EventType.COMPENSATION:
+        if keeps_effect(decision):
+            return State.KEPT
+        return State.UNDONE
+    if decision.committed_outcome is Outcome.SUCCESS:
+        return State.DONE
+    return State.FAILED
+
+
+def state_of_record(record: CallRecord) -> State:
+    """Return a call's state from its record in the epoch table.
+
+    The record does not show whether the final clean-up attempt has failed, so that attempt already counts as escalated.
+    """
+    if record.status is not Status.COMMITTED:
+        return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
+    if record.committed_outcome is Outcome.SUCCESS:
+        return State.DONE
+    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
+        return State.BEING_UNDONE
+    if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:
+        return State.NEEDS_A_PERSON
+    if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
+        return State.FAILED
+    if was_kept(record):
+        return State.KEPT
+    return State.UNDONE
+
+
+def is_cleaning_up(record: CallRecord) -> bool:
+    """Whether a committed call has a pending undo that was dispatched after its latest late effect."""
+    return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch
+
+
+def state_after_rollback(undo_state: State) -> State:
+    """Return the state of a successful call, given the state of the separate call that rolls it back."""
+    if undo_state is State.RUNNING:
+        return State.BEING_UNDONE
+    if undo_state is State.FAILED:
+        return State.DONE
+    return undo_state
