@@ -11,7 +11,11 @@ from pathlib import Path
 
 from bench.harness.processes import cpu_s_of
 from epochfence.agents import Fence, fenced
-from epochfence.log.file.processor_launcher import fetch_processor_pid
+
+try:
+    from epochfence.log.file.processor_launcher import fetch_processor_pid
+except ModuleNotFoundError:  # 0.6.0 and earlier
+    from epochfence.log.file.starting import processor_at as fetch_processor_pid
 
 _LANES = 100
 

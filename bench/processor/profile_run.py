@@ -21,12 +21,12 @@ from epochfence.engine.process.worker import Worker
 from epochfence.engine.task import PartitionTask
 
 PARTS: list[tuple[type, str, str]] = [
-    (Worker, "_round", "the loop itself"),
+    (Worker, "_run_once", "the loop itself"),
     (Fetcher, "fetch", "fetch"),
     (PartitionTask, "decide", "decide"),
     (PartitionTask, "seal", "seal"),
-    (ProducerSink, "decision", "produce"),
-    (ProducerSink, "table", "produce"),
+    (ProducerSink, "write_decision", "produce"),
+    (ProducerSink, "write_table_row", "produce"),
     (Transactions, "commit", "commit"),
 ]
 

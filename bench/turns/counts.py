@@ -28,7 +28,7 @@ from epochfence.engine.hot_path import get_hot_path_mode
 
 _SAMPLES = 5
 _CALLS_OF_A_REPLY = 20
-_SEARCHES = ("_find_decision", "_find_tool_call", "_find_decisions_before", "_find_decisions_near")
+_SEARCHES = ("_fetch_decision", "_fetch_tool_call", "_fetch_decisions_before", "_fetch_decisions_near")
 _DECISIONS_BETWEEN_TURNS = 100
 """Too many for one search to find the entries of two turns."""
 _DECISIONS_UNTIL_OLD = 4_500

@@ -135,7 +135,7 @@ with CommittedLog(settings, sys.argv[1], "decisions") as log:
         signal.alarm(50)
         del archive
         sys.exit(0)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), list(log.all_of([0])))
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), list(log.fetch_full_spans([0])))
 """
 
 
@@ -147,11 +147,11 @@ def test_a_forked_process_leaves_the_clients_of_its_parent_alone(fenced):
 
 ABANDONED = """
 import sys
-from epochfence.log.kafka.reconnect import lasting_admin
+from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from tests.support.servers.cluster import kafka_clients
 from tests.support.waiting import until
 
-lasting_admin({"bootstrap.servers": sys.argv[1]}).describe_cluster(request_timeout=0.3)
+create_reconnecting_admin({"bootstrap.servers": sys.argv[1]}).describe_cluster(request_timeout=0.3)
 until(lambda: not kafka_clients(), "the client has ended")
 """
 

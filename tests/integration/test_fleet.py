@@ -184,8 +184,8 @@ def test_a_catch_up_lets_other_tasks_run(sandbox, monkeypatch):
 
         monkeypatch.setattr(owner, name, counted)
 
-    count_calls(kafka, "decision_of")
-    count_calls(Compensator, "_read_back")
+    count_calls(kafka, "decode_committed")
+    count_calls(Compensator, "_on_decision")
 
     async def undo(run):
         pytest.fail("nothing is to be undone")

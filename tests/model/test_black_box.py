@@ -85,7 +85,7 @@ def test_reused_ids_merge_no_requests(seed):
     ("rule", "answer", "kind", "first_seed"),
     [
         ("used_keys.has_earlier_effect", False, "undo of another call's effect", 12),
-        ("opening_event._idempotency_key", "", "undo of another call's effect", 228),
+        ("opening_event._choose_idempotency_key", "", "undo of another call's effect", 228),
         ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],
 )

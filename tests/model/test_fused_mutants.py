@@ -15,7 +15,7 @@ from tests.support.logs.both_paths import live_at_random
 from tests.support.mutants.swap import Mutant, in_place
 
 MODULES = ("calls", "ledgers", "events", "path", "rows", "reading")
-INVARIANTS = "if broken_"
+INVARIANTS = "if find_"
 """These checks are true only after another bug. The last test has one."""
 
 
@@ -63,8 +63,8 @@ def test_a_mutant_of_the_fused_path_is_caught(mutant: Mutant) -> None:
 @pytest.mark.parametrize(
     ("name", "story"),
     [
-        ("_raise_compensation: after.live_epoch += 1", "reported"),
-        ("_raise_compensation: after.kind = Kind.COMPENSATION", "reported"),
+        ("_start_compensation_epoch: after.live_epoch += 1", "reported"),
+        ("_start_compensation_epoch: after.kind = Kind.COMPENSATION", "reported"),
         ("_append: after.commit_seq = after.seq", "a ledger"),
     ],
 )

@@ -116,13 +116,13 @@ def test_a_slot_that_stood_still_decides_nothing_of_what_it_has_lost() -> None:
     [
         ("seal", "a look-up finds a decision that does not count"),
         ("void", "an input is decided twice or never"),
-        ("take_over", "a slot goes on from something else than the sealed log"),
-        ("read_again", "a slot goes on from something else than the sealed log"),
-        ("offsets_name_a_checkpoint", "decisions were lost"),
-        ("take_checkpoint_away", "a slot goes on from something else than the sealed log"),
+        ("reinit_after_abort", "a slot goes on from something else than the sealed log"),
+        ("restore_after_abort", "a slot goes on from something else than the sealed log"),
+        ("offsets_carry_seq", "decisions were lost"),
+        ("tombstone_checkpoint", "a slot goes on from something else than the sealed log"),
         ("compare_checkpoint", "a slot goes on from something else than the sealed log"),
         ("position_at_checkpoint", "a reader that goes on from its position misses or repeats something"),
-        ("look_on", "a look-up finds a decision that does not count"),
+        ("lookup_reads_to_checkpoint", "a look-up finds a decision that does not count"),
     ],
 )
 def test_without_a_rule_some_order_goes_wrong(left_out: str, found: str) -> None:
@@ -143,8 +143,8 @@ def test_a_checkpoint_that_names_the_one_before_protects_readers_from_a_slot_tha
             yield story
 
     doubled = "an input is decided twice or never"
-    assert doubled not in set(iter_failures(judged_by_readers(without("read_again"))))
-    assert doubled in iter_failures(judged_by_readers(without("read_again", "continues")))
+    assert doubled not in set(iter_failures(judged_by_readers(without("restore_after_abort"))))
+    assert doubled in iter_failures(judged_by_readers(without("restore_after_abort", "continues")))
 
 
 def test_a_cluster_that_takes_writes_without_asking_may_leave_a_transaction_open_for_ever() -> None:
@@ -177,7 +177,7 @@ ONE_EACH = (1, 1), ""
 
 
 def test_a_start_refuses_where_decisions_are_lost() -> None:
-    for rules in (ALL_RULES, without("refuse_a_loss")):
+    for rules in (ALL_RULES, without("detect_lost_decisions")):
         cluster = decided(rules, ONE_EACH, ONE_EACH, ONE_EACH)
         readers = ReaderChecks(cluster, rules)
         readers.poll()
@@ -232,7 +232,7 @@ def test_the_product_counts_the_same_decisions() -> None:
     """Also in logs that only slots without the rules leave behind, and where decisions are lost."""
     chance, void, unsealed = Random(1), 0, 0
     everything: list[LateEndTxnScenario | RebalanceScenario] = [
-        *stories(without("read_again")),
+        *stories(without("restore_after_abort")),
         *races(without("offsets_first_and_last")),
     ]
     for story in everything:

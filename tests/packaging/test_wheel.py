@@ -34,8 +34,8 @@ from epochfence.wire import data_files as resources
 from epochfence.log.kafka.topic_setup import load_topic_specs
 print(json.dumps({
     "from": resources.__file__,
-    "schemas": {name: resources.schema_text(name) for name in resources.schema_names()},
-    "topics": resources.topic_texts(),
+    "schemas": {name: resources.read_schema_text(name) for name in resources.schema_names()},
+    "topics": resources.read_topic_definitions(),
     "specs": list(load_topic_specs()),
 }))
 """
@@ -63,8 +63,8 @@ OF_AN_EXTRA = {
     "agents.openai_agents": "agents",
     "agents.history.openai_agents_items": "agents",
     "mcp_proxy.transport.listen": "starlette",
-    "mcp_proxy.transport.listen_link": "starlette",
-    "mcp_proxy.transport.listen_requests": "starlette",
+    "mcp_proxy.transport.listen_connection": "starlette",
+    "mcp_proxy.transport.listen_sessionless": "starlette",
     "mcp_proxy.transport.listen_sessions": "starlette",
     "mcp_proxy.transport.listen_users": "starlette",
     "mcp_proxy.transport.login": "httpx2",
@@ -77,7 +77,7 @@ OF_AN_EXTRA = {
     "clients.journal.sql": "sqlalchemy",
     "clients.reading.sql_view": "sqlalchemy",
     "clients.sql_transaction": "sqlalchemy",
-    "console.server": "uvicorn",
+    "audit.console.server": "uvicorn",
     "engine.process.rocksdb_store": "rocksdict",
     "testing.brokers": "pytest",
     "testing.plugin": "pytest",

@@ -7,8 +7,8 @@ from epochfence.calls.finishing import rules
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]
-FLAGS = ("runs_here", "may_try", "has_tried", "has_started", "has_inner_calls")
-CLOCKS = ("now_ms", "opened_ms", "try_at_ms", "look_at_ms", "asked_ms", "found_nothing_ms")
+FLAGS = ("is_running_locally", "can_retry", "has_attempted", "has_started", "has_nested_calls")
+CLOCKS = ("now_ms", "opened_ms", "retry_at_ms", "next_lookup_ms", "last_lookup_ms", "last_empty_lookup_ms")
 
 
 def random_case(chance):
@@ -22,7 +22,7 @@ def random_case(chance):
 def test_no_step_can_double_an_effect_or_hide_one():
     chance = random.Random(1)
     actions = {checked_action(*random_case(chance)) for _ in range(20_000)}
-    assert actions == {"RETRY", "RERUN", "CLOSE", "UNDO", "ASK_A_PERSON", "WAIT", "LOOK"}
+    assert actions == {"RETRY", "RERUN", "CLOSE", "UNDO", "ESCALATE", "WAIT", "LOOKUP"}
 
 
 def checked_action(options, doubt):
@@ -40,14 +40,14 @@ def checked_action(options, doubt):
             assert is_proven_absent
         case "CLOSE":
             assert is_proven_absent or not doubt.has_started
-        case "UNDO" | "ASK_A_PERSON":
+        case "UNDO" | "ESCALATE":
             assert not options.has_lookup
             assert not doubt.is_running_locally
             assert doubt.now_ms >= rules.lease_end_ms(doubt.attempts)
         case "WAIT":
             assert doubt.is_running_locally or until_ms > doubt.now_ms, "a wait must end, and must not spin"
         case other:
-            assert other == "LOOK"
+            assert other == "LOOKUP"
             assert options.has_lookup
     return action.name
 

@@ -58,7 +58,7 @@ def points_of(lives: ForkServer) -> list[tuple[str | None, str]]:
     begins = next(
         line for after, line in sorted(seen, key=str) if after == "_claim_start" and line.startswith("statements")
     )
-    assert lives.live({"name": recovered, "kill": begins, "after": "_answer"}) == -signal.SIGKILL
+    assert lives.live({"name": recovered, "kill": begins, "after": "_report_outcome"}) == -signal.SIGKILL
     assert lives.live({"name": recovered, "kill": None}) == 0, lives.said
     seen |= {tuple(point) for point in json.loads(lives.path(f"{recovered}.lines").read_text())}
     return sorted((point for point in seen if is_chosen(*point)), key=str)

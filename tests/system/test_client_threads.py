@@ -15,17 +15,17 @@ from tests.support.waiting import until
 
 WITHOUT_THREADS = """
 import asyncio, threading
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import run_in_thread
 from epochfence.errors import ClusterError
 
 async def main():
     threading.stack_size(1 << 46)  # more than there is
     try:
-        await in_thread(int)
+        await run_in_thread(int)
     except ClusterError as error:
         print(error)
     threading.stack_size(0)
-    print(await in_thread(int, 7))
+    print(await run_in_thread(int, 7))
 
 asyncio.run(main())
 """
@@ -60,13 +60,13 @@ class NoThreads(Executor):
 READING = """
 import asyncio, socket, threading
 from epochfence.errors import ClusterError
-from epochfence.log.kafka.async_reader import CommittedReading
+from epochfence.log.kafka.async_reader import AsyncCommittedReader
 
 async def main():
     silent = socket.create_server(("127.0.0.1", 0))
     config = {"bootstrap.servers": f"127.0.0.1:{silent.getsockname()[1]}", "group.id": "reader"}
     for stack in (1 << 46, 0):
-        reading = CommittedReading(config, "decisions", {0: 0})
+        reading = AsyncCommittedReader(config, "decisions", {0: 0})
         threading.stack_size(stack)
         try:
             print(await reading.fetch())
@@ -83,7 +83,7 @@ def test_a_reader_without_a_thread_can_be_opened_again() -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
     first, second = ran.stdout.splitlines()
     assert "can't start new thread" in first
-    assert second.startswith("Fetched")
+    assert second.startswith("FetchedBatch")
 
 
 AT_EXIT = """
@@ -108,7 +108,7 @@ def slow():
 
 has_begun, has_ended = threading.Event(), threading.Event()
 thread_pool._SPARE_THREADS = 3
-thread_pool.keep_spare_threads()
+thread_pool.start_spare_threads()
 atexit.register(has_ended.set)
 atexit.register(at_exit)
 thread_pool.ThreadPool(1, "early").submit(slow)

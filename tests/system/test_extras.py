@@ -48,7 +48,8 @@ def raised_without(package: str, statement: str) -> str:
 @pytest.mark.parametrize("module", OF_AN_EXTRA)
 def test_a_module_names_the_extra_that_it_needs(module: str) -> None:
     package, extra = OF_AN_EXTRA[module]
-    said = f"ModuleNotFoundError: {package} is not installed: this needs the extra `{extra}`: {format_install_command(extra)}"
+    command = format_install_command(extra)
+    said = f"ModuleNotFoundError: {package} is not installed: this needs the extra `{extra}`: {command}"
     assert raised_without(package, f"import {module}") == said
 
 

@@ -43,11 +43,11 @@ main()
 CARELESS = """
 from epochfence.cli.main import main
 from epochfence.log.file.database import LogFile
-create = LogFile._create
+create = LogFile._initialize
 def create_carelessly(log, *arguments):
     create(log, *arguments)
     log._db.execute("PRAGMA synchronous = NORMAL")
-LogFile._create = create_carelessly
+LogFile._initialize = create_carelessly
 main()
 """
 

@@ -80,11 +80,11 @@ def test_a_text_of_a_sender_cannot_move_the_cursor_with_any_logger() -> None:
 
 CLOSED = """
 import sys
-from epochfence.logger import Log, configure_logs
+from epochfence.logger import Logger, configure_logs
 configure_logs()
-Log().warning("heard")
+Logger().warning("heard")
 sys.stderr.close()
-Log().warning("not heard")
+Logger().warning("not heard")
 print("goes on")
 """
 

@@ -36,7 +36,7 @@ class NothingOwed:
     async def run(self) -> None:
         await self._left.wait()
 
-    def leave(self) -> None:
+    def stop(self) -> None:
         self._left.set()
 
 

@@ -8,11 +8,13 @@ from functools import partial
 import pytest
 
 from epochfence.agents.tool_errors.stored_errors import deserialize_error, serialize_error
+from epochfence.agents.values import serialization
 from epochfence.clients.bodies import as_bytes
-from epochfence.clients.tool_errors import declaration
+from epochfence.clients.tool_errors import declaration, messages
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.clients.tool_errors.user_code import is_user_class
+from epochfence.text import secret_masking
 from tests.support.releases.earlier_version import unpack_commit
 from tests.support.servers import planned_http, sdk_clients
 from tests.support.servers.planned_http import answer, raised_by
@@ -149,8 +151,18 @@ def test_sqlalchemy_keeps_the_error_of_its_driver():
 
 
 def test_version_0_5_0_and_this_one_read_each_others_errors(refused, tmp_path, monkeypatch):
-    monkeypatch.setattr(declaration, "is_users_class", is_user_class, raising=False)
-    released = runpy.run_path(unpack_commit("5ed45c3", tmp_path) / "epochfence/agents/tool_errors/stored_errors.py")
+    # The released module runs against today's package, so it needs the names that it imports.
+    for module, old_name, value in (
+        (declaration, "is_users_class", is_user_class),
+        (declaration, "ErrorTest", declaration.ErrorMatcher),
+        (messages, "message_of", messages.safe_str),
+        (messages, "reason_of", messages.format_refusal_reason),
+        (secret_masking, "without_credentials", secret_masking.mask_credentials),
+        (serialization, "packed", serialization.pack_value),
+        (serialization, "unpacked", serialization.unpack_value),
+    ):
+        monkeypatch.setattr(module, old_name, value, raising=False)
+    released = runpy.run_path(unpack_commit("5ed45c3", tmp_path) / "epochfence/agents/values/stored_errors.py")
     for name, (sdk, _, _) in LIBRARIES.items():
         error = refused(sdk)
         declared = (type(error),)

@@ -20,7 +20,7 @@ def use(number):
             journal.run(lambda execute: execute("SELECT 1", {}).fetchall())
             MemoryJournal().close()
             with LogFile(folder / "log") as log:
-                list(log.rows("schemas", 0, 0, 1000))
+                list(log.read_rows("schemas", 0, 0, 1000))
 
 for number in range(3):
     threading.Thread(target=use, args=(number,), daemon=True).start()
@@ -31,7 +31,7 @@ for _ in range(20):
         signal.alarm(10)
         MemoryJournal().close()
         with LogFile(folder / "log") as log:
-            assert log.end("schemas", 0)
+            assert log.end_offset("schemas", 0)
         os._exit(0)
     if os.waitpid(child, 0)[1]:
         hung += 1

@@ -17,7 +17,7 @@ PARENT = """
 import sys
 from pathlib import Path
 from epochfence.engine.process import supervisor
-supervisor._SAME_REQUEST_S = float(sys.argv[2])
+supervisor._SIGNAL_DEBOUNCE_S = float(sys.argv[2])
 child = lambda slot: [sys.executable, "-c", Path("child.py").read_text(), slot]
 sys.exit(supervisor.supervise(sys.argv[1].split(), child, supervisor.StopFlag()))
 """
@@ -25,7 +25,7 @@ CHILD = """
 import os, sys, time
 from pathlib import Path
 from epochfence.engine.process import supervisor
-supervisor._SAME_REQUEST_S = 0.0  # so that only its parent keeps a second signal from ending it
+supervisor._SIGNAL_DEBOUNCE_S = 0.0  # so that only its parent keeps a second signal from ending it
 stopping, slot = supervisor.StopFlag(is_child=True), sys.argv[1]
 Path(slot + ".pid.new").write_text(str(os.getpid()))
 Path(slot + ".pid.new").rename(slot + ".pid")

@@ -191,8 +191,8 @@ BROKEN = {
     "stable-only": Broken(
         "a start reads only to the last stable offset",
         (
-            _edit(_HISTORY, "level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED", "level: IsolationLevel = IsolationLevel.READ_COMMITTED"),
-            _edit(_RESTORE, "        group = self._wait_for_group_offsets(numbers)\n", "        group = {number: GroupPlace((0, 0, 0, 0), None) for number in numbers}\n"),
+            _edit(_HISTORY, "isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED", "isolation: IsolationLevel = IsolationLevel.READ_COMMITTED"),
+            _edit(_RESTORE, "        positions = self._wait_for_group_offsets(partitions)\n", "        positions = {partition: GroupPosition((0, 0, 0, 0), None) for partition in partitions}\n"),
         ),
         heir_of_an_open_transaction,
         {"transaction_timeout_ms": LONG_MS},
@@ -200,7 +200,7 @@ BROKEN = {
     "no-rewind": Broken(
         "after an abort, partitions without decisions are not read again",
         (
-            _edit(_WORKER, "        for task in self._tasks.values():\n            task.undo()\n", "        touched = [task for task in self._tasks.values() if task.next_offsets != task.committed_offsets]\n        for task in self._tasks.values():\n            task.undo()\n"),
+            _edit(_WORKER, "        for task in self._tasks.values():\n            task.abort()\n", "        touched = [task for task in self._tasks.values() if task.next_offsets != task.committed_offsets]\n        for task in self._tasks.values():\n            task.abort()\n"),
             _edit(_WORKER, "        self._rewind(self._tasks.values())\n", "        self._rewind(touched)\n"),
         ),
         refused_decisions,
@@ -208,7 +208,7 @@ BROKEN = {
     ),
     "no-group": Broken(
         "a commit without the group's generation",
-        (_edit(_TRANSACTIONS, "                self._producer.send_offsets_to_transaction(offsets, group, self._patience_s())\n", "                self._producer.flush(self._patience_s())\n"),),
+        (_edit(_TRANSACTIONS, "                self._producer.send_offsets_to_transaction(offsets, group_metadata, self._get_timeout_s())\n", "                self._producer.flush(self._get_timeout_s())\n"),),
         zombie,
         {},
     ),
@@ -217,12 +217,12 @@ BROKEN = {
         (
             _edit(
                 _TRANSACTIONS,
-                "        self._transactions.produce(self._decisions, partition, key, value)\n",
+                "        self._transactions.produce(self._decisions_topic, partition, key, value)\n",
                 "        own = self._transactions\n"
                 "        own.outside = getattr(own, 'outside', None) or Producer(\n"
                 "            {'bootstrap.servers': own._config['bootstrap.servers'], 'linger.ms': 0}\n"
                 "        )\n"
-                "        own.outside.produce(self._decisions, value, key, partition)\n"
+                "        own.outside.produce(self._decisions_topic, value, key, partition)\n"
                 "        own.outside.flush()\n",
             ),
         ),
@@ -231,7 +231,7 @@ BROKEN = {
     ),
     "one-by-one": Broken(
         "topics are read one after the other",
-        (_edit(_MERGE, "queue = _first(heads)", "queue = heads[0]"),),
+        (_edit(_MERGE, "queue = _select_earliest(active_queues)", "queue = active_queues[0]"),),
         backlog,
         {},
         merge_order=True,

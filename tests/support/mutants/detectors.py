@@ -146,7 +146,7 @@ def watchdog() -> str | None:
 
 def stop() -> str | None:
     """A fold that contradicts the protocol stops its partition."""
-    bug = Mutant("", "epochfence.protocol.fold", "after.live_epoch += 1", "after.live_epoch += 0", "")
+    bug = Mutant("", "epochfence.protocol.fold", "record.live_epoch += 1", "record.live_epoch += 0", "")
     with in_place(bug):
         try:
             one_call.Log(one_call.call(), one_call.timeout(1))

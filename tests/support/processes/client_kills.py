@@ -27,12 +27,12 @@ def line(function: Any, text: str) -> str:
 
 POINTS = (
     line(ToolGateway._handle_dispatch, "await run_tool"),
-    line(ToolGateway._report_outcome, "await self._answering.do"),
+    line(ToolGateway._report_outcome, "await self._result_writer.submit"),
     line(ToolGateway._report_outcome, "await self._send"),
-    line(ToolGateway._on_decision, "self._unread.pop"),
-    line(Compensator._compensate, "await _run"),
-    line(Compensator._compensate, "await self._finishing.do"),
-    line(Compensator._compensate, "await self._answer"),
+    line(ToolGateway._on_decision, "self._undecided_results.pop"),
+    line(Compensator._compensate, "await _run_undo"),
+    line(Compensator._compensate, "await self._done_writer.submit"),
+    line(Compensator._compensate, "await self._report_outcome"),
 )
 
 

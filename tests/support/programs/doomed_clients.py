@@ -42,7 +42,7 @@ from tests.support.logs.kept_cluster import KeptCluster
 from tests.support.programs.fork_loop import fork_lives, names_by_path
 
 MODULES = names_by_path(dispatch_loop, compensator, gateway, file, batch_writer, statements)
-FUNCTIONS = ("_claim_start", "_answer", "_compensate", "_save")
+FUNCTIONS = ("_claim_start", "_report_outcome", "_compensate", "_save")
 """What a kill may come after."""
 LONG_MS = 600_000
 

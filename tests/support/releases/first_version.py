@@ -54,10 +54,10 @@ class Sink:
     def __init__(self, log: Log, facts: TopicFacts, now_ms: int) -> None:
         self.log, self.facts, self.now_ms = log, facts, now_ms
 
-    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
+    def decision(self, partition: int, key: bytes, value: bytes) -> None:
         self.log.append(self.facts.decisions_topic, self.now_ms, key, value)
 
-    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
+    def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         self.log.append(self.facts.table_topic, self.now_ms, key, value)
 
 
@@ -80,14 +80,14 @@ def take_over(path: Path, call_id: str, epoch: int) -> None:
     recovered = Recovery(0, log, facts, Parameters(), decoders, outputs, (0,) * 4).run()
     if recovered.rewrite is not None:
         for key, record in recovered.rewrite.records.items():
-            sink.write_table_row(0, key.encode(), None if record is None else encode_record(record))
-        sink.write_table_row(0, CHECKPOINT_KEY, encode_checkpoint(recovered.rewrite.checkpoint))
+            sink.table(0, key.encode(), None if record is None else encode_record(record))
+        sink.table(0, CHECKPOINT_KEY, encode_checkpoint(recovered.rewrite.checkpoint))
     task = PartitionTask(0, facts, Parameters(), decoders, recovered.state)
     event = encode_event(Timeout("old", call_id, epoch, None, Cause.DEADLINE, "", now_ms))
     said = log.append(facts.input_topics[TIMEOUTS], now_ms, call_id.encode(), event)
     task.merge.offer(TIMEOUTS, now_ms, said.offset, said.key, said.value)
     for number in range(4):
-        task.merge.mark_end(number)
+        task.merge.reached_end(number)
     assert task.decide(9, now_ms, sink) == 1
     task.seal(now_ms, sink)
     told["topics"] = {name: [tuple(record) for record in records] for name, records in log.topics.items()}

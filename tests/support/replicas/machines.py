@@ -137,7 +137,7 @@ class MachinesLoop(VirtualTimeLoop):
 
 
 class RightsOfEachMachine:
-    """Replaces the AbandonedRights that all planners of a process share."""
+    """Replaces the AbandonedStartRights that all planners of a process share."""
 
     def __init__(self):
         self._of = defaultdict(AbandonedStartRights)

@@ -13,7 +13,7 @@ from epochfence.stories.progress import CallProgress
 from epochfence.stories.states import State
 from epochfence.wire.snapshots import decode_snapshot
 
-_FACTS = [field.name for field in fields(CallProgress) if field.name != "failures"]
+_FACTS = [field.name for field in fields(CallProgress) if field.name != "undo_failures"]
 """A snapshot leaves out some failures. The backoff is compared in their place."""
 
 

@@ -2,7 +2,7 @@
 
     python -m tests.support.runner.mutation [MUTANT...]
 
-With names (`epochfence.protocol.fold.x_first_row*`) only those are run. Everything lies under build/mutation, with an
+With names (`epochfence.protocol.fold.x_match_row*`) only those are run. Everything lies under build/mutation, with an
 environment of its own: mutmut's requirements are not the project's. It takes ten minutes or more on two cores, at a low
 priority. The exit code is 1 when a mutant survives that `EXPLAINED` does not name.
 """
@@ -47,14 +47,14 @@ _SAME_ANSWER = "_escalate has the arguments that every act of a row has, and loo
 _SAID_NEVER = "the text of an assertion that nothing can reach"
 EXPLAINED = {
     **{f"{_RECORDS}x_call_digest__mutmut_{number}": "big is to_bytes' own default" for number in (6, 13)},
-    f"{_FOLD}x__incarnation__mutmut_2": _SAID_NEVER,
-    f"{_FOLD}x__incarnation__mutmut_3": _SAID_NEVER,
-    f"{_FOLD}x_first_row__mutmut_44": _SAID_NEVER,
-    f"{_FOLD}x_first_row__mutmut_45": _SAID_NEVER,
+    f"{_FOLD}x__require_incarnation__mutmut_2": _SAID_NEVER,
+    f"{_FOLD}x__require_incarnation__mutmut_3": _SAID_NEVER,
+    f"{_FOLD}x_match_row__mutmut_44": _SAID_NEVER,
+    f"{_FOLD}x_match_row__mutmut_45": _SAID_NEVER,
     "epochfence.protocol.partition.xǁPartitionǁdecide__mutmut_67": "the same timestamp is written over itself",
     **{f"{_RECORDS}x_cancelled__mutmut_{number}": _NOT_READ for number in (2, 11, 12, 25, 31)},
     **{f"{_FOLD}x__retry_compensation__mutmut_{number}": _SAME_ANSWER for number in (3, 4, 5)},
-    "epochfence.protocol.partition.xǁPartitionǁundo__mutmut_4": (
+    "epochfence.protocol.partition.xǁPartitionǁabort__mutmut_4": (
         "a call that is new in a transaction cannot be forgotten in it, so it is always there to be taken back"
     ),
 }

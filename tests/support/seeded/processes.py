@@ -50,12 +50,12 @@ class LeftInProcesses:
     def __init__(self) -> None:
         self._of: dict[Process | None, AbandonedStartRights] = defaultdict(AbandonedStartRights)
 
-    def leave(self, event_ids: Iterable[str]) -> None:
-        """See AbandonedRights."""
+    def add(self, event_ids: Iterable[str]) -> None:
+        """See AbandonedStartRights."""
         self._of[_WHOSE.get()].add(event_ids)
 
-    def take(self, event_id: str) -> bool:
-        """See AbandonedRights."""
+    def claim(self, event_id: str) -> bool:
+        """See AbandonedStartRights."""
         return self._of[_WHOSE.get()].claim(event_id)
 
 
