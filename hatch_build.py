@@ -3,8 +3,8 @@
 mypyc compiles typed Python. HOT names the files: they handle each record between its fetch and its decision. The wheel
 has the Python files too, and Python prefers the machine code.
 
-The files are compiled as they are. The build only adds the codecs: wire/bundled_codecs.py makes each of them as text from a
-schema and runs it, and here the same text becomes a module.
+The files are compiled as they are. The build only adds the codecs: wire/bundled_codecs.py makes each of them as text
+from a schema and runs it, and here the same text becomes a module.
 
 Two things keep a compiled file fast. Its constants are `Final`, so they need no lookup. A value that is made for each
 record has its constructor written out, as protocol/values.py explains.
@@ -164,7 +164,7 @@ def write_codecs(scratch: Path) -> None:
     for schema in (*schema_names(), *legacy_schema_names()):
         for maker in (generate_decoder_source, generate_appending_source):
             source = maker(schema)
-            text = f"{_header(schema, maker.__name__, source.globals)}\n{source.text()}"
+            text = f"{_header(schema, maker.__name__, source.globals)}\n{source.render()}"
             (folder / f"{source.name}.py").write_text(text, "utf-8")
 
 

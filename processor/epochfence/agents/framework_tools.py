@@ -193,6 +193,8 @@ def _make_fenced_stub(
             return await _SEND.get()(arguments)
 
     stub.__name__ = name
+    # `ToolParameters.digest` hashes this into the log. With another value, an upgrade would look like a changed tool.
+    stub.__qualname__ = "_fenced_request.<locals>.request"
     if return_type is not None:
         stub.__annotations__["return"] = return_type
     return options.fence(stub)

@@ -5,7 +5,7 @@ A ledger is a named append-only list in the log, through which replicas share st
 ledger names and entry types.
 
 The state types come from `clients.outcomes`; `Permit` means that the call is still open. A successful call is rolled
-back by a separate *undo call*, whose id is `undo_id(call_id)`.
+back by a separate *undo call*, whose id is `to_undo_id(call_id)`.
 """
 
 import asyncio

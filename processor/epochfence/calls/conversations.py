@@ -5,7 +5,7 @@ fall behind it: if an agent books a flight and crashes before saving the result,
 `fetch_updates` compares the two, starting at the history's `Bookmark`, and reports each change once:
 
 1. A call that is missing from the history is reported in its current state.
-2. A call reported as in progress or unknown (a `CallAwaited` entry) is reported again on completion, and on escalation
+2. A call reported as in progress or unknown (a `CallUnreported` entry) is reported again on completion, and on escalation
    unless the first message mentioned that. A call reported as not done is reported again only if its undo fails.
 3. A rollback of a successful call is reported when the undo starts and when it completes.
 4. A call that left no effect may be retried, unless the conversation has already retried it.

@@ -598,7 +598,7 @@ class Call:
     async def _record_delivery(self, call_result: Ended) -> None:
         """Record in the conversation what the caller receives, so that the model gets each outcome exactly once.
 
-        An interim outcome appends `CallAwaited`, so that the final one is reported later. A final outcome that could
+        An interim outcome appends `CallUnreported`, so that the final one is reported later. A final outcome that could
         look unreported (of a repeated or kept call) appends `CallReported`.
         """
         outcome = call_result.outcome

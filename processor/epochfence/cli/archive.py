@@ -1,7 +1,7 @@
 """`epochfence archive`: moves old records from the log into a directory.
 
-The archivers in `operations` do the work and return an `Archived` result, which is also the plan of a dry run. Its
-`kept` field lists unfinished calls that stay in the log, and `held_by` those that also block archiving other records.
+The archivers in `operations` do the work and return an `ArchiveResult`, which is also the plan of a dry run. Its
+`kept` field lists unfinished calls that stay in the log, and `blocked_by` those that also block archiving other records.
 """
 
 from collections.abc import Iterator

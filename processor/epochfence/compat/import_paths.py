@@ -396,7 +396,20 @@ RENAMED_IN_PLACE = {
     "mcp_proxy.pipe": {"link_to_keeper": "connect_to_daemon"},
     "mcp_proxy.transport.listen_sessionless": {"Requests": "SessionlessHandler"},
     "mcp_proxy.transport.listen_sessions": {"Events": "BoundedEventStore"},
-    "mcp_proxy.transport.messages": {"Fault": "TransportFault"},
+    "mcp_proxy.transport.messages": {
+        "Fault": "TransportFault",
+        "LongLine": "OversizedLine",
+        "REQUEST_KEY": "RELATED_REQUEST_KEY",
+        "RealServer": "UpstreamServer",
+        "fault_error": "build_fault_error",
+        "fault_of": "get_transport_fault",
+        "lines_of": "read_lines",
+        "long_line": "inspect_oversized_line",
+        "name_parameter": "get_name_parameter",
+        "object_in": "get_object",
+        "sender_in": "extract_sender_meta",
+        "too_long": "format_size_error",
+    },
     "mcp_proxy.transport.session": {"FencedCalls": "SessionFence", "NoFence": "PassThrough"},
     "mcp_proxy.transport.url_exchange": {"Access": "HttpCredentials"},
     "operations.diagnostics.findings": {"Finding": "Diagnosis", "FindingKind": "DiagnosisKind"},
@@ -416,6 +429,7 @@ RENAMED_IN_PLACE = {
     "simulation.seal_scenarios": {"Order": "FaultSchedule", "Story": "LateEndTxnScenario"},
     "simulation.traces": {"Trace": "NamedTrace"},
     "simulation.world": {"Asked": "PendingCompensation", "Move": "ParticipantStep", "Settings": "ExplorationSettings"},
+    "stories.states": {"state_named": "parse_state", "taken_back": "state_after_rollback"},
 }
 """Current module -> {old attribute name: current name}.
 

@@ -13,8 +13,9 @@ A decision is valid only once it is *sealed* by the checkpoint that ends its tra
 
 def __getattr__(name: str) -> object:
     """Keep the 0.1.0 import path of the logger classes working (see `epochfence.compat.import_paths`)."""
-    if name not in ("Log", "PrintableLines"):
+    current_name = {"Log": "Logger", "PrintableLines": "EscapingFilter"}.get(name)
+    if current_name is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from epochfence import logger
 
-    return getattr(logger, name)
+    return getattr(logger, current_name)

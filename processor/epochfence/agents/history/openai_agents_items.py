@@ -1,7 +1,7 @@
 """Restore lost tool calls and add notices to the model input of OpenAI Agents.
 
 A call is *lost* if the log has it but the history lacks its result, as after a crash. This code runs in the framework's
-input filter, whose changes apply to one request and are not saved. So it saves each `Addition` itself, in the run's
+input filter, whose changes apply to one request and are not saved. So it saves each `HistoryAddition` itself, in the run's
 session or else in a ledger (an append-only list in the log). An addition is anchored by the digest of the items before
 it, and later requests reinsert it there.
 

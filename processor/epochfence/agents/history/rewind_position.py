@@ -8,7 +8,7 @@ only. So its last *exchange* (a user message and the response) is located by the
 2. the ids of its tool calls
 3. its *key*, the digest of all user messages so far
 
-Each finished turn leaves a `Receipt` with its key, a digest of its reply, and its *base*: the key of the history it
+Each finished turn leaves a `TurnReceipt` with its key, a digest of its reply, and its *base*: the key of the history it
 started from. Positions are entry numbers in the ledger. If no position matches, or the matches would undo different
 calls, the end is unknown.
 """

@@ -1,6 +1,6 @@
 """Read and write turn receipts, for applications that supply no turn ids.
 
-A `Receipt` records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
+A `TurnReceipt` records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
 the conversation's ledger. Matching a history against the receipts recovers that bookmark even if the application stores
 only text. `text_turns` has the matching rules.
 """

@@ -4,7 +4,7 @@ A turn is a user message and everything up to the model's final reply. Its *key*
 far, and its *base* is the last answered exchange before it. After "Book seat 12", "Done", "Add a meal", the key covers
 both user messages and the base is the booking exchange.
 
-A finished turn leaves a `Receipt` in the log with these digests and a *bookmark*, a cursor past the calls that the
+A finished turn leaves a `TurnReceipt` in the log with these digests and a *bookmark*, a cursor past the calls that the
 model has seen. The receipt is written before the application saves the turn, so a crash can still lose the turn. A
 receipt is therefore trusted only if the history confirms it:
 

@@ -6,6 +6,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any, NamedTuple, cast, get_args, get_type_hints
 from weakref import WeakValueDictionary
 
+from epochfence.compat.import_paths import MOVED
 from epochfence.system.annotations import get_raw_annotations
 
 NO_DEFAULT: Any = MISSING
@@ -134,6 +135,8 @@ def find_class(name: str, namespace: Mapping[str, Any]) -> type | None:
     modules: tuple[str, ...] = (module,)
     if module in _MAIN_MODULE_NAMES:
         modules = _MAIN_MODULE_NAMES
+    elif module.startswith("epochfence.") and (new_path := MOVED.get(module.removeprefix("epochfence."))):
+        modules = (f"epochfence.{new_path}",)
     candidates = [_resolve_path(sys.modules.get(module_name), path) for module_name in modules]
     if "<locals>" in path:
         candidates.append(_CLASS_BY_NAME.get(name))

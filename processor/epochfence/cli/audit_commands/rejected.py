@@ -1,7 +1,7 @@
 """`epochfence audit rejected`: lists events that were rejected because their sender is misconfigured.
 
 A rejected successful result matters most: the tool had a side effect that the call's outcome does not reflect.
-`EffectState.MAY_STAND` means that no undo has started since. Other `audit` subcommands use the warnings defined here.
+`EffectState.MAY_EXIST` means that no undo has started since. Other `audit` subcommands use the warnings defined here.
 """
 
 import json

@@ -117,8 +117,8 @@ class EventProducer(ClientOwner):
         self._request_producer_id(timeout_s)
         while len(self) and (remaining_s := deadline - time.monotonic()) > 0:
             self._run_callbacks(
-                lambda producer, remaining_s=remaining_s: producer.flush(min(_PROBE_INTERVAL_S, remaining_s))
-            )  # type: ignore[misc]
+                lambda producer, remaining_s=remaining_s: producer.flush(min(_PROBE_INTERVAL_S, remaining_s))  # type: ignore[misc]
+            )
             self.poll(0)
 
     def close(self) -> None:
