@@ -159,8 +159,8 @@ def lose(cluster: ModelCluster, number: str, transactions: int) -> None:
     """The last ones of a partition, as an unclean election or a person takes them away."""
     log = cluster.logs["decisions" + number]
     for _ in range(transactions):
-        attempt = log[-1][1].attempt
-        while log and log[-1][1].attempt == attempt:
+        attempt = log[-1].value.attempt
+        while log and log[-1].value.attempt == attempt:
             log.pop()
 
 

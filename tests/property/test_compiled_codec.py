@@ -21,15 +21,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from epochfence.wire.bundled_codecs import get_decoder, get_encoder
-from epochfence.wire.compiler import (
-    DecodeError,
-    Decoder,
-    EncodeError,
-    Encoder,
-    UnsupportedSchemaError,
-    compile_decoder,
-    compile_encoder,
-)
+from epochfence.wire.compiler import Decoder, Encoder, compile_decoder, compile_encoder
+from epochfence.wire.errors import DecodeError, EncodeError, UnsupportedSchemaError
 from epochfence.wire.schemas import CLASSES, ENUMS
 from tests.support.logs.avro_data import Named, data, named_types
 from tests.vectors.values import RECORD

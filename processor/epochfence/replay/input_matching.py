@@ -17,15 +17,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason
-from epochfence.wire.codec import (
-    CONFLUENT_MAGIC,
-    FRAME_BYTES,
-    SINGLE_OBJECT_MAGIC,
-    EventDecoder,
-    SchemaLookup,
-    fallback_call_id,
-    get_frame,
-)
+from epochfence.wire import codec
+from epochfence.wire.codec import FRAME_BYTES, EventDecoder, SchemaLookup, fallback_call_id, get_frame
 from epochfence.wire.data_files import legacy_schema_names, schema_names, versioned_schema_name
 from epochfence.wire.fingerprint import fingerprint_key
 from epochfence.wire.routing import is_in_partition
@@ -77,11 +70,9 @@ class InputCursors:
     def refresh_end_offsets(self) -> None:
         """Extend the cursors to the current high watermarks, to cover a transaction that was still open."""
         for topic_index, topic in enumerate(self._topics):
-            start, self._end_offsets[topic_index] = (
-                self._end_offsets[topic_index],
-                self._history.bounds(topic).high_watermark,
-            )
-            new_records = self._history.read(topic, start, self._end_offsets[topic_index])
+            old_end = self._end_offsets[topic_index]
+            new_end = self._end_offsets[topic_index] = self._history.bounds(topic).high_watermark
+            new_records = self._history.read(topic, old_end, new_end)
             self._iterators[topic_index] = chain(self._iterators[topic_index], new_records)
             if self._heads[topic_index] is None:
                 self._heads[topic_index] = next(self._iterators[topic_index], None)
@@ -160,7 +151,8 @@ class FoldInput(NamedTuple):
 
     def replay(self, partition: Partition, logged: Decision) -> Decision:
         """Decide the record again under the logged decision's rules version."""
-        position, event_id = logged.input, "" if self.event is None else self.event.event_id
+        position = logged.input
+        event_id = "" if self.event is None else self.event.event_id
         if position.event_id != event_id:
             position = replace(position, event_id=event_id)
         return partition.replay_decision(
@@ -208,13 +200,9 @@ class InputMatcher:
         if 0 <= position.offset < inputs.earliest_offsets[topic_index]:
             inputs.skip_deleted(topic_index, position.offset)
             return InputMatch(InputStatus.DELETED)
-        skipped = (
-            inputs.advance_to(topic_index, position.offset)
-            if inputs.peek_offset(topic_index) != position.offset
-            else None
-        )
+        skipped = inputs.advance_to(topic_index, position.offset)
         if inputs.peek_offset(topic_index) != position.offset:
-            return InputMatch(InputStatus.MISSING, None, skipped)
+            return InputMatch(InputStatus.MISSING, skipped=skipped)
         record = inputs.consume(topic_index)
         assert record is not None
         return InputMatch(InputStatus.FOUND, self._decode_input(topic_index, record, decision), skipped)
@@ -222,25 +210,18 @@ class InputMatcher:
     def find_topic_index(self, position: Input) -> int | None:
         """Return the topic's index, or None if `position` is not in an input of this partition."""
         topics = self._topic_metadata.input_topics
-        return (
-            topics.index(position.topic)
-            if position.topic in topics and position.partition == self._partition_id
-            else None
-        )
+        is_input = position.topic in topics and position.partition == self._partition_id
+        return topics.index(position.topic) if is_input else None
 
     def fetch_input(self, topic: str, offset: int) -> FoldInput | None:
         """Read and decode one record without moving the cursors."""
         topic_index = self._topic_metadata.input_topics.index(topic)
         record = self.inputs.fetch_record(topic_index, offset)
-        return None if record is None else self._decode_input(topic_index, record, None)
+        return None if record is None else self._decode_input(topic_index, record, logged=None)
 
-    def _decode_input(self, topic_index: int, record: LogRecord, decision: Decision | None) -> FoldInput:
+    def _decode_input(self, topic_index: int, record: LogRecord, logged: Decision | None) -> FoldInput:
         event = self._decoders[topic_index](record.key, record.value)
-        if (
-            decision is not None
-            and decision.reason is Reason.UNDECODABLE
-            and not self._should_recheck(record, decision)
-        ):
+        if logged is not None and logged.reason is Reason.UNDECODABLE and not self._should_recheck(record, logged):
             event = None
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         is_routed_correctly = is_in_partition(self._partition_id, record.key, self._topic_metadata.partition_count)
@@ -248,12 +229,8 @@ class InputMatcher:
 
     def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
         topic_index = self._topic_metadata.input_topics.index(decision.input.topic)
-        return self._recheck_undecodable and (record.value or b"")[:FRAME_BYTES] == _get_input_frame(
-            decision.rules_version, topic_index
-        )
-
-
-_REGISTRY_ID_SLICE = slice(1, 5)
+        frame = (record.value or b"")[:FRAME_BYTES]
+        return self._recheck_undecodable and frame == _get_input_frame(decision.rules_version, topic_index)
 
 
 @cache
@@ -274,10 +251,10 @@ def describe_unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | 
     """
     if value is None or value[:FRAME_BYTES] in _get_bundled_frames():
         return None
-    if value[:2] == SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
+    if value[:2] == codec.SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
         fingerprint = value[2:FRAME_BYTES]
         return None if lookup.by_fingerprint(fingerprint) is not None else f"fingerprint {fingerprint_key(fingerprint)}"
-    if value[:1] == CONFLUENT_MAGIC and len(value) >= _REGISTRY_ID_SLICE.stop:
-        schema_id = int.from_bytes(value[_REGISTRY_ID_SLICE], "big")
+    schema_id = codec.parse_registry_id(value)
+    if schema_id != codec.NO_REGISTRY_ID:
         return None if lookup.by_registry_id(schema_id) is not None else f"id {schema_id} of the schema registry"
     return None

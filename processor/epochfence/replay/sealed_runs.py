@@ -96,7 +96,7 @@ class DecisionReader:
             for logged in self.read_to_checkpoint(bounds.high_watermark):
                 yield from _iter_completed_runs(seal, logged)
         if seal.unsealed:
-            yield DecisionRun(seal.unsealed, False, seal.cut_off_seq)
+            yield DecisionRun(seal.unsealed, is_sealed=False, cut_off_seq=seal.cut_off_seq)
 
     def read_complete_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
         """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
@@ -118,11 +118,11 @@ def _mark_decision(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
 def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
     """Add a decision to `seal` and yield the runs that it voids or seals."""
     if logged.decision is None:
-        yield DecisionRun([logged], True, seal.cut_off_seq)
+        yield DecisionRun([logged], is_sealed=True, cut_off_seq=seal.cut_off_seq)
         return
     sealed = seal.add(logged, logged.decision.seq, logged.decision.checkpoint)
     void = seal.drain_void()
     if void:
-        yield DecisionRun(void, False, seal.cut_off_seq)
+        yield DecisionRun(void, is_sealed=False, cut_off_seq=seal.cut_off_seq)
     if sealed:
-        yield DecisionRun(sealed, True)
+        yield DecisionRun(sealed, is_sealed=True)

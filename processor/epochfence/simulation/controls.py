@@ -138,6 +138,4 @@ _FOLD_BY_CONTROL: dict[Control, type[LineFold]] = {
 
 
 def create_line_fold(control: Control | None, parameters: Parameters) -> LineFold:
-    if control is None:
-        return LineFold(parameters)
-    return _FOLD_BY_CONTROL[control](parameters)
+    return LineFold(parameters) if control is None else _FOLD_BY_CONTROL[control](parameters)

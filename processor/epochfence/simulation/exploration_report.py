@@ -8,10 +8,11 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from epochfence.protocol.events import Compensation, Event, Result, Timeout
-from epochfence.protocol.fold import ROWS
+from epochfence.protocol import fold
+from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.simulation.explorer import Counterexample, CounterexampleStep, ExplorationResult
 from epochfence.simulation.explorer_events import WRONG_INCARNATION
+from epochfence.simulation.explorer_fold import NO_ROW
 from epochfence.simulation.world import PROMISE_DESCRIPTIONS, ExplorationSettings
 from epochfence.wire.jsonl import to_json
 
@@ -38,20 +39,18 @@ the wrong type for their epoch.
 
 def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
     """Return the rows that a complete exploration with these settings must cover."""
-    rows = {row.number for row in ROWS}
+    rows = {row.number for row in fold.ROWS}
     if not settings.hostile:
         rows -= HOSTILE_ONLY_ROWS
         redelivers = settings.deliveries > 1
         if not settings.duplicates and not (redelivers and settings.idempotent):
-            # These rows need a duplicate result.
-            rows -= {20, 21}
+            rows -= {fold.R20_DUPLICATE_RESULT.number, fold.R21_CONFLICTING_RESULT.number}
         if not settings.duplicates and not redelivers:
-            # This row needs a duplicate compensation.
-            rows.discard(24)
+            rows.discard(fold.R24_DUPLICATE_UNDO.number)
     if settings.policy != "REPLAY" or settings.epochs < 3:
-        rows.discard(16)  # no epoch is left for a replay
+        rows.discard(fold.R16_REPLAY.number)  # no epoch is left for a replay
     if settings.orphans != "COMPENSATE" and not settings.operator_epochs:
-        rows.discard(26)  # only an operator causes a clean-up after a commit
+        rows.discard(fold.R26_SETTLE.number)  # only an operator causes a clean-up after a commit
     return frozenset(rows)
 
 
@@ -89,7 +88,7 @@ def _format_promises(settings: ExplorationSettings) -> str:
 
 def _format_coverage(result: ExplorationResult) -> list[str]:
     missing = missing_rows(result)
-    lines = [f"rows={','.join(str(row) for row in sorted(result.covered_rows - {0}))}"]
+    lines = [f"rows={','.join(str(row) for row in sorted(result.covered_rows - {NO_ROW}))}"]
     if missing and result.complete:
         lines.append(f"SOMETIMES FAIL: rows never reached: {','.join(map(str, missing))}")
     elif not missing:
@@ -125,13 +124,15 @@ def as_json(result: ExplorationResult) -> dict[str, Any]:
         "depth": result.depth,
         "complete": result.complete,
         "seconds": round(result.seconds, 3),
-        "rows": sorted(result.covered_rows - {0}),
+        "rows": sorted(result.covered_rows - {NO_ROW}),
         "rows_missing": missing_rows(result),
         "property": "OK" if counterexample is None else "FAIL",
-        "counterexample": None
-        if counterexample is None
-        else {"why": counterexample.violation, "steps": [_format_step(step) for step in counterexample.steps]},
+        "counterexample": None if counterexample is None else _counterexample_to_json(counterexample),
     }
+
+
+def _counterexample_to_json(counterexample: Counterexample) -> dict[str, Any]:
+    return {"why": counterexample.violation, "steps": [_format_step(step) for step in counterexample.steps]}
 
 
 def _format_step(step: CounterexampleStep) -> str:
@@ -154,10 +155,11 @@ def _encode_event_line(event: Event) -> bytes:
         if values.get("incarnation") != WRONG_INCARNATION:
             # Let the simulator fill it in: the incarnation is the ToolCall's line index in the file.
             values.pop("incarnation", None)
-    kind = {"ToolCall": "tool_call"}.get(type(event).__name__, type(event).__name__.lower())
+    kind = "tool_call" if type(event) is ToolCall else type(event).__name__.lower()
     return json.dumps({"type": kind, **values}, ensure_ascii=False).encode()
 
 
+_RECIPIENT_BY_ACTION = {"CALL": "gateway", "COMPENSATE": "compensator"}
 _LEFT_ACTORS = {"planner": "Planner", "watchdog": "Watchdog", "operator": "Operator", "hostile": "Hostile sender"}
 _RIGHT_ACTORS = {"gateway": "Tool gateway", "tool": "Tool", "compensator": "Compensator"}
 
@@ -165,13 +167,8 @@ _RIGHT_ACTORS = {"gateway": "Tool gateway", "tool": "Tool", "compensator": "Comp
 def render_diagram(counterexample: Counterexample) -> str:
     """Render a Mermaid sequence diagram with the processor in the middle."""
     actors = {step.actor for step in counterexample.steps}
-    actions = {
-        step.fold_result.dispatch.action
-        for step in counterexample.steps
-        if step.fold_result and step.fold_result.dispatch
-    }
-    actors |= {"gateway"} if "CALL" in actions else set()
-    actors |= {"compensator"} if "COMPENSATE" in actions else set()
+    dispatches = [step.fold_result.dispatch for step in counterexample.steps if step.fold_result]
+    actors |= {_RECIPIENT_BY_ACTION[dispatch.action] for dispatch in dispatches if dispatch}
     lines = ["sequenceDiagram"]
     lines += [f"    participant {actor} as {name}" for actor, name in _LEFT_ACTORS.items() if actor in actors]
     lines.append("    participant processor as Processor")
@@ -191,8 +188,9 @@ def _render_step(step: CounterexampleStep) -> Sequence[str]:
     ]
     dispatch = step.fold_result.dispatch
     if dispatch is not None:
-        recipient = "gateway" if dispatch.action == "CALL" else "compensator"
-        arrows.append(f"processor-->>{recipient}: {dispatch.action}, epoch {dispatch.epoch}")
+        arrows.append(
+            f"processor-->>{_RECIPIENT_BY_ACTION[dispatch.action]}: {dispatch.action}, epoch {dispatch.epoch}"
+        )
     return arrows
 
 

@@ -4,6 +4,9 @@ A state consists of the call's record, the *world* (gateway, tool and compensato
 (Result and Compensation events) in flight. A transition delivers a reply, possibly twice; sends an unsolicited event
 such as a timeout; or lets a participant act. *Hostile* events come from a sender that ignores the protocol.
 
+For example, this path is a counterexample if the backend accepts late writes: ToolCall, the tool starts, Timeout, the
+undo commits, the tool takes effect. The log then says "undone" although the effect exists.
+
 For speed, records, worlds and dispatches are interned as integer ids, replies are a bit mask, and transitions are
 memoized. The search is breadth-first, so the first counterexample is a shortest one.
 """
@@ -12,6 +15,7 @@ import time
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -172,23 +176,20 @@ class Explorer:
             for successor, violation in self._iter_transitions(state):
                 result.transitions += 1
                 if violation is not None:
-                    path = self._path_to(seen, parents, state_id)
-                    result.counterexample = Counterexample(
-                        violation, self._reconstruct_steps(path, successor, violation)
-                    )
+                    path = [*self._path_to(seen, parents, state_id), successor]
+                    result.counterexample = self._build_counterexample(path, violation, is_step_violation=True)
                     return next_frontier
                 if successor in seen:
                     continue
                 seen[successor] = len(parents)
                 parents.append(state_id)
                 next_frontier.append(successor)
-                # No replies are in flight.
-                if not successor[2]:
-                    mismatch = self._check_quiescent_state(successor[0], successor[1])
-                    if mismatch is not None:
-                        path = self._path_to(seen, parents, seen[successor])
-                        result.counterexample = Counterexample(mismatch, self._reconstruct_steps(path))
-                        return next_frontier
+                record_id, world_id, reply_mask = successor
+                mismatch = None if reply_mask else self._check_quiescent_state(record_id, world_id)
+                if mismatch is not None:
+                    path = self._path_to(seen, parents, seen[successor])
+                    result.counterexample = self._build_counterexample(path, mismatch, is_step_violation=False)
+                    return next_frontier
         return next_frontier
 
     def _iter_transitions(self, state: SearchState) -> Iterator[tuple[SearchState, str | None]]:
@@ -196,29 +197,21 @@ class Explorer:
         record_id, world_id, reply_mask = state
         if reply_mask:
             # While the duplicate budget lasts, a delivered reply may also stay in flight.
-            duplicate_world_id = self._spend_budget(world_id, False)
+            duplicate_world_id = self._spend_budget(world_id, hostile=False)
             for edge in self._get_reply_edges(record_id, reply_mask):
                 violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
-                if edge.dispatch_id:
-                    next_world_id = self._apply_dispatch(world_id, edge.dispatch_id)
-                    yield (edge.record_id, next_world_id, reply_mask & ~edge.reply_bit), violation
-                    if duplicate_world_id:
-                        yield (
-                            (edge.record_id, self._apply_dispatch(duplicate_world_id, edge.dispatch_id), reply_mask),
-                            violation,
-                        )
-                else:
-                    yield (edge.record_id, world_id, reply_mask & ~edge.reply_bit), violation
-                    if duplicate_world_id:
-                        yield (edge.record_id, duplicate_world_id, reply_mask), violation
+                next_world_id = self._apply_dispatch(world_id, edge.dispatch_id)
+                yield (edge.record_id, next_world_id, reply_mask & ~edge.reply_bit), violation
+                if duplicate_world_id:
+                    next_world_id = self._apply_dispatch(duplicate_world_id, edge.dispatch_id)
+                    yield (edge.record_id, next_world_id, reply_mask), violation
         for edge in self._get_unsolicited_edges(record_id):
             next_world_id = world_id
             if edge.hostile:
-                next_world_id = self._spend_budget(world_id, True)
+                next_world_id = self._spend_budget(world_id, hostile=True)
                 if not next_world_id:
                     continue
-            if edge.dispatch_id:
-                next_world_id = self._apply_dispatch(next_world_id, edge.dispatch_id)
+            next_world_id = self._apply_dispatch(next_world_id, edge.dispatch_id)
             violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
             yield (edge.record_id, next_world_id, reply_mask), violation
         for next_world_id, bits in self._get_moves(world_id):
@@ -243,14 +236,8 @@ class Explorer:
         return step
 
     def _to_edge(self, step: FoldResult, reply_bit: int = 0, hostile: bool = False) -> _Edge:
-        return _Edge(
-            step.next_record_id,
-            self._intern_dispatch(step.dispatch),
-            reply_bit,
-            step.commits_result,
-            step.violation,
-            hostile,
-        )
+        dispatch_id = self._intern_dispatch(step.dispatch)
+        return _Edge(step.next_record_id, dispatch_id, reply_bit, step.commits_result, step.violation, hostile)
 
     def _get_unsolicited_edges(self, record_id: int) -> list[_Edge]:
         """Try every event that a planner, the watchdog, an operator or a hostile sender could send."""
@@ -322,14 +309,14 @@ class Explorer:
         return dispatch_id
 
     def _apply_dispatch(self, world_id: int, dispatch_id: int) -> int:
-        """Hand a dispatch to the gateway or compensator and return the new world id."""
+        """Hand the dispatch, if any, to the gateway or compensator and return the new world id."""
+        dispatch = self._dispatches[dispatch_id]
+        if dispatch is None:
+            return world_id
         next_world_id = self._dispatch_cache.get((world_id, dispatch_id))
         if next_world_id is None:
-            pending_dispatch = self._dispatches[dispatch_id]
-            assert pending_dispatch is not None
-            next_world_id = self._dispatch_cache[world_id, dispatch_id] = self._intern_world(
-                _add_dispatch(self._worlds[world_id], pending_dispatch)
-            )
+            next_world = _add_dispatch(self._worlds[world_id], dispatch)
+            next_world_id = self._dispatch_cache[world_id, dispatch_id] = self._intern_world(next_world)
         return next_world_id
 
     def _spend_budget(self, world_id: int, hostile: bool) -> int:
@@ -337,10 +324,10 @@ class Explorer:
         next_world_id = self._budget_cache.get((world_id, hostile))
         if next_world_id is None:
             world = self._worlds[world_id]
-            budget = world.hostile_budget if hostile else world.duplicate_budget
-            next_world = (
-                world._replace(hostile_budget=budget - 1) if hostile else world._replace(duplicate_budget=budget - 1)
-            )
+            if hostile:
+                budget, next_world = world.hostile_budget, world._replace(hostile_budget=world.hostile_budget - 1)
+            else:
+                budget, next_world = world.duplicate_budget, world._replace(duplicate_budget=world.duplicate_budget - 1)
             next_world_id = self._budget_cache[world_id, hostile] = self._intern_world(next_world) if budget else 0
         return next_world_id
 
@@ -351,9 +338,8 @@ class Explorer:
         if (record_id, world_id) not in self._mismatch_cache:
             call_record = self._fold.records[record_id]
             effects = self._worlds[world_id].effects
-            self._mismatch_cache[record_id, world_id] = (
-                None if call_record is None else _find_effect_mismatch(call_record, effects)
-            )
+            mismatch = None if call_record is None else _find_effect_mismatch(call_record, effects)
+            self._mismatch_cache[record_id, world_id] = mismatch
         return self._mismatch_cache[record_id, world_id]
 
     # ---- counterexamples ----------------------------------------------------------------------------------------
@@ -366,14 +352,11 @@ class Explorer:
             state_ids.append(parents[state_ids[-1]])
         return [states[state_id] for state_id in reversed(state_ids)]
 
-    def _reconstruct_steps(
-        self, states: list[SearchState], violating_state: SearchState | None = None, violation: str | None = None
-    ) -> tuple[CounterexampleStep, ...]:
-        path = states if violating_state is None else [*states, violating_state]
-        last = len(path) - 2
-        return tuple(
-            self._reconstruct_step(path[i], path[i + 1], violation if i == last else None) for i in range(len(path) - 1)
-        )
+    def _build_counterexample(self, path: list[SearchState], violation: str, is_step_violation: bool) -> Counterexample:
+        """`is_step_violation` means that the last step violates the property, rather than the state it leads to."""
+        steps = [self._reconstruct_step(before, after, None) for before, after in pairwise(path[:-1])]
+        last_step = self._reconstruct_step(path[-2], path[-1], violation if is_step_violation else None)
+        return Counterexample(violation, (*steps, last_step))
 
     def _reconstruct_step(self, before: SearchState, after: SearchState, violation: str | None) -> CounterexampleStep:
         """Find the step between two states by trying all candidates, since the search stores only parents."""
@@ -387,23 +370,19 @@ class Explorer:
         for event, bit in candidates:
             step = self._fold.step(record_id, event)
             dispatch_id = self._intern_dispatch(step.dispatch)
-            next_world_ids = {
-                self._apply_dispatch(variant, dispatch_id) if dispatch_id else variant
+            reachable = {
+                (step.next_record_id, self._apply_dispatch(variant, dispatch_id), next_mask)
                 for variant in self._get_budget_variants(world_id)
+                for next_mask in (reply_mask, reply_mask & ~bit)
             }
-            matches = (
-                step.next_record_id == after[0]
-                and after[1] in next_world_ids
-                and after[2] in (reply_mask, reply_mask & ~bit)
-            )
-            if matches and (
-                violation is None or step.violation == violation or (step.violation is None and step.commits_result)
-            ):
+            # A ghost write depends on the world, so the fold reports no violation for it.
+            may_be_ghost_write = step.violation is None and step.commits_result
+            if after in reachable and (violation in (None, step.violation) or may_be_ghost_write):
                 return CounterexampleStep(event.source, _describe_event(event), event, step)
         raise AssertionError("a step of the counterexample cannot be found again")
 
     def _get_budget_variants(self, world_id: int) -> set[int]:
-        return {world_id, self._spend_budget(world_id, False), self._spend_budget(world_id, True)} - {0}
+        return {world_id, self._spend_budget(world_id, hostile=False), self._spend_budget(world_id, hostile=True)} - {0}
 
 
 def _describe_event(event: Event) -> str:
@@ -417,9 +396,9 @@ def _describe_event(event: Event) -> str:
 def _add_dispatch(world: WorldState, dispatch: Dispatch) -> WorldState:
     if dispatch.action is Action.CALL:
         calls = {call.epoch: call for call in world.calls}
-        calls.setdefault(dispatch.epoch, DispatchedCall(dispatch.epoch, False, ()))
+        calls.setdefault(dispatch.epoch, DispatchedCall(dispatch.epoch, failed=False, runs=()))
         return world._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
-    pending = {pending.epoch: pending for pending in world.compensations}
+    pending = {undo.epoch: undo for undo in world.compensations}
     pending.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, _parse_key_number(dispatch), 0))
     return world._replace(compensations=tuple(pending[epoch] for epoch in sorted(pending)))
 

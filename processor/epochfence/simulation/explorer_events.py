@@ -5,6 +5,7 @@ incarnation 0, the offset of the event that opened it.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
@@ -15,7 +16,7 @@ CALL_ID = "7"
 SUCCESS_PAYLOAD = b"seat 12 held"
 CONFLICTING_PAYLOAD = b"seat 13 held"
 WRONG_INCARNATION = 999_999
-_OVERSIZED_PAYLOAD = bytes(262_145)
+_OVERSIZED_PAYLOAD = bytes(256 * 1024 + 1)  # one more than the default max_body_bytes
 
 _SENDER_BY_CAUSE = {
     Cause.DEADLINE: "planner",
@@ -45,9 +46,7 @@ def build_tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> To
 def build_reply_event(call: ToolCall, reply: PendingReply) -> Event:
     execution_id = reply.execution_id
     if reply.from_tool:
-        payload = None
-        if reply.outcome is Outcome.SUCCESS:
-            payload = SUCCESS_PAYLOAD
+        payload = SUCCESS_PAYLOAD if reply.outcome is Outcome.SUCCESS else None
         return Result("r", call.call_id, reply.epoch, 0, execution_id, reply.outcome, payload, "gateway", 0)
     return Compensation("c", call.call_id, reply.epoch, 0, execution_id, reply.outcome, None, "compensator", 0)
 
@@ -78,9 +77,7 @@ def iter_hostile_events(call: ToolCall, record: CallRecord | None) -> Iterator[E
     live_epoch = 1 if record is None else record.live_epoch
     if record is not None:
         # Other arguments under the same call_id.
-        yield ToolCall(
-            "s", call.call_id, call.tool, b"seat 13", "j", 1000, call.policy, call.orphans, 8, "gateway", "hostile", 0
-        )
+        yield replace(call, arguments=b"seat 13", idempotency_key="j", max_epochs=8, source="hostile")
     for epoch in (None, 0, *range(1, live_epoch + 2)):
         yield Timeout("t", call.call_id, epoch, 0, Cause.DEADLINE, "hostile", 0)
         for incarnation in (0, WRONG_INCARNATION):

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event, Input, ToolCall
-from epochfence.protocol.fold import match_row
+from epochfence.protocol.fold import R6_ILL_FORMED_UNKNOWN, R7_UNKNOWN_CALL, match_row
 from epochfence.protocol.invariants import InvariantError
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
@@ -21,6 +21,7 @@ from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 _FIELDS = tuple(field.name for field in fields(CallRecord))
 
+NO_ROW = 0
 NO_RECORD = 0
 """The record id of a call that does not exist yet."""
 
@@ -32,7 +33,7 @@ class FoldResult(NamedTuple):
     dispatch: Dispatch | None
     commits_result: bool
     row: int
-    """The matching row of the transition table, or 0 if validation rejected the event first."""
+    """The matching row of the transition table, or NO_ROW if validation rejected the event first."""
     violation: str | None
     summary: str
     """The decision as `simulate` prints it, or "" if an invariant failed."""
@@ -65,15 +66,15 @@ class InterningFold:
             reason = str(error).rpartition(" (")[0]
             return FoldResult(record_id, None, False, row.number, f"an invariant of the fold: {reason}", "")
         after = partition.calls.get(self.call.call_id)
-        # Rows 6 and 7 handle unknown calls, so their decisions have no call_seq.
-        admitted = decision.call_seq > 0 or row.number in (6, 7)
+        # Decisions about unknown calls have no call_seq, even though they come from a row of the table.
+        admitted = decision.call_seq > 0 or row.number in (R6_ILL_FORMED_UNKNOWN.number, R7_UNKNOWN_CALL.number)
         return FoldResult(
-            self.intern(after),
-            decision.dispatch,
-            decision.verdict is Verdict.COMMIT and decision.committed_outcome is not Outcome.OK,
-            row.number if admitted else 0,
-            self._find_violation(before, after, decision),
-            summarize_decision(decision),
+            next_record_id=self.intern(after),
+            dispatch=decision.dispatch,
+            commits_result=decision.verdict is Verdict.COMMIT and decision.committed_outcome is not Outcome.OK,
+            row=row.number if admitted else NO_ROW,
+            violation=self._find_violation(before, after, decision),
+            summary=summarize_decision(decision),
         )
 
     def intern(self, record: CallRecord | None) -> int:
@@ -143,9 +144,11 @@ def _check_fence_before_dispatch(before: CallRecord | None, after: CallRecord | 
     dispatch = decision.dispatch
     if dispatch is None:
         return None
-    previous_epoch = 0 if before is None else before.live_epoch
-    if not previous_epoch < dispatch.epoch == decision.live_epoch:
-        return f"a {dispatch.action} was dispatched in epoch {dispatch.epoch}, and no fence ended epoch {previous_epoch} before"
+    previous = 0 if before is None else before.live_epoch
+    if not previous < dispatch.epoch == decision.live_epoch:
+        return (
+            f"a {dispatch.action} was dispatched in epoch {dispatch.epoch}, and no fence ended epoch {previous} before"
+        )
     if dispatch.action is Action.CALL and before is not None and before.kind is Kind.COMPENSATION:
         return "a CALL was dispatched after a compensation"
     return None

@@ -9,7 +9,6 @@ import time
 from dataclasses import dataclass, replace
 
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
@@ -18,6 +17,8 @@ from epochfence.simulation.explorer_fold import decide_and_commit
 from epochfence.simulation.world import ExplorationSettings
 
 OTHER_CALL_ID = "8"
+
+StatePair = tuple[SearchState, SearchState]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,7 @@ def explore_two_calls(
     levels = explorer.run().states_per_depth
     checker = _IndependenceCheck(explorer)
     frontier = [(explorer.initial_state, explorer.initial_state)]
-    seen: set[tuple[SearchState, SearchState]] = set(frontier)
+    seen = set(frontier)
     depth = 0
     violation = None
     while frontier and violation is None and depth != max_steps and len(seen) < max_states:
@@ -55,16 +56,14 @@ def explore_two_calls(
     return IndependenceResult(len(seen), expected_states, depth, not frontier, time.monotonic() - started_at, violation)
 
 
-StatePair = tuple[SearchState, SearchState]
-
-
 def _expand_frontier(
     frontier: list[StatePair], seen: set[StatePair], explorer: Explorer, checker: "_IndependenceCheck"
 ) -> tuple[list[StatePair], str | None]:
     """Return the unseen pairs one step from `frontier`, and the first violation."""
     next_frontier: list[StatePair] = []
     for left, right in frontier:
-        violation = checker.find_violation(left[0], right[0]) or checker.find_violation(right[0], left[0])
+        left_id, right_id = left[0], right[0]  # the record ids
+        violation = checker.find_violation(left_id, right_id) or checker.find_violation(right_id, left_id)
         if violation is not None:
             return next_frontier, violation
         pairs = [(after, right) for after in explorer.successors(left)]
@@ -81,7 +80,6 @@ class _IndependenceCheck:
 
     def __init__(self, explorer: Explorer) -> None:
         self._explorer = explorer
-        self._call = explorer.call
         self._cache: dict[tuple[int, int], str | None] = {}
 
     def find_violation(self, record_id: int, other_id: int) -> str | None:
@@ -90,10 +88,9 @@ class _IndependenceCheck:
         return self._cache[record_id, other_id]
 
     def _check_all_events(self, record_id: int, other_id: int) -> str | None:
+        target, other = self._explorer.get_record(record_id), self._explorer.get_record(other_id)
         for event in self._explorer.iter_tried_events(record_id):
-            violation = self._check_event(
-                event, self._explorer.get_record(record_id), self._explorer.get_record(other_id)
-            )
+            violation = self._check_event(event, target, other)
             if violation is not None:
                 return violation
         return None
@@ -101,16 +98,13 @@ class _IndependenceCheck:
     def _check_event(self, event: Event, target: CallRecord | None, other_record: CallRecord | None) -> str | None:
         alone = Partition(Parameters())
         together = Partition(Parameters())
-        neighbour = None
-        if other_record is not None:
-            neighbour = replace(other_record, call_id=OTHER_CALL_ID)
-        alone.load([record for record in (target,) if record is not None])
+        neighbour = None if other_record is None else replace(other_record, call_id=OTHER_CALL_ID)
+        alone.load([] if target is None else [target])
         together.load([record for record in (target, neighbour) if record is not None])
-        decisions: list[Decision] = [decide_and_commit(alone, event), decide_and_commit(together, event)]
-        if decisions[0] != decisions[1] or alone.calls.get(self._call.call_id) != together.calls.get(
-            self._call.call_id
-        ):
-            return f"{type(event).__name__} of call {self._call.call_id} is decided otherwise beside another call"
+        decisions_differ = decide_and_commit(alone, event) != decide_and_commit(together, event)
+        call_id = self._explorer.call.call_id
+        if decisions_differ or alone.calls.get(call_id) != together.calls.get(call_id):
+            return f"{type(event).__name__} of call {call_id} is decided otherwise beside another call"
         if together.calls.get(OTHER_CALL_ID) is not neighbour:
-            return f"{type(event).__name__} of call {self._call.call_id} changed call {OTHER_CALL_ID}"
+            return f"{type(event).__name__} of call {call_id} changed call {OTHER_CALL_ID}"
         return None

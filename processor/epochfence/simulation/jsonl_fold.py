@@ -39,9 +39,8 @@ class LineFold:
             placeholder = Input("", 0, self._offset, 0, "")
             return self._commit(self.partition.decide(None, None, "", True, placeholder, advances_stream_time=False))
         event = self._fill_defaults(parsed)
-        position = Input(
-            DEFAULT_PREFIX + TOPIC_BY_EVENT_CLASS[type(event)], 0, self._offset, parsed.timestamp_ms, event.event_id
-        )
+        topic = DEFAULT_PREFIX + TOPIC_BY_EVENT_CLASS[type(event)]
+        position = Input(topic, 0, self._offset, parsed.timestamp_ms, event.event_id)
         decision = self._commit(self.partition.decide(event, event.call_id.encode(), event.call_id, True, position))
         if decision.reason in _STATELESS_REJECTIONS:
             rejection = find_fault(event, parsed.timestamp_ms, self.partition.parameters)

@@ -74,15 +74,13 @@ class LastWriter:
 
 def run_last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
     """Return the state after each event. A None event represents an unparsable line."""
-    planner = LastWriter()
-    return [NaiveWrite(None, None, False) if event is None else _apply_event(planner, event) for event in events]
+    writer = LastWriter()
+    return [NaiveWrite(None, None, False) if event is None else _apply_event(writer, event) for event in events]
 
 
-def _apply_event(planner: LastWriter, event: Event) -> NaiveWrite:
-    outcome = None
-    if isinstance(event, Result | Compensation):
-        outcome = event.outcome
-    return planner.apply(event.call_id, EVENT_TYPES[type(event)], outcome)
+def _apply_event(writer: LastWriter, event: Event) -> NaiveWrite:
+    outcome = event.outcome if isinstance(event, Result | Compensation) else None
+    return writer.apply(event.call_id, EVENT_TYPES[type(event)], outcome)
 
 
 def _to_state(event: EventType, outcome: Outcome | None) -> NaiveState | None:
@@ -90,9 +88,7 @@ def _to_state(event: EventType, outcome: Outcome | None) -> NaiveState | None:
         return NaiveState.OPEN
     if event is EventType.TIMEOUT:
         return NaiveState.RELEASED
-    if event is EventType.RESULT:
-        if outcome is None:
-            return None
+    if event is EventType.RESULT and outcome is not None:
         return _STATE_BY_OUTCOME.get(outcome)
     if event is EventType.COMPENSATION and outcome is Outcome.OK:
         return NaiveState.RELEASED

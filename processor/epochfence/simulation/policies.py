@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from random import Random
 from textwrap import wrap
 from typing import NamedTuple
@@ -109,9 +110,9 @@ def _sample_tool_run(rng: Random, profile: WorkloadProfile) -> SimulatedToolRun:
         response_ms += tail_ms
     elif is_outlier:
         effect_ms += tail_ms
-    fails, lost, duplicated = (
-        rng.random() < rate for rate in (profile.failure_rate, profile.loss_rate, profile.duplicate_rate)
-    )
+    fails = rng.random() < profile.failure_rate
+    lost = rng.random() < profile.loss_rate
+    duplicated = rng.random() < profile.duplicate_rate
     return SimulatedToolRun(effect_ms, response_ms, fails, lost, duplicated)
 
 
@@ -318,12 +319,21 @@ class _FencedPlanner:
         self._offset = 0
 
     def start(self, call: _SimulatedCall) -> None:
-        now_ms = self._clock.now_ms
-        deadline_ms = self._profile.deadline_ms
-        key = f"key of {call.call_id}"
-        policy = self._policy
-        orphans = Orphans.COMPENSATE
-        self._send(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
+        event = ToolCall(
+            event_id="",
+            call_id=call.call_id,
+            tool="t",
+            arguments=None,
+            idempotency_key=f"key of {call.call_id}",
+            timeout_ms=self._profile.deadline_ms,
+            policy=self._policy,
+            orphans=Orphans.COMPENSATE,
+            max_epochs=MAX_EXECUTIONS,
+            runner="g",
+            source="p",
+            occurred_at_ms=self._clock.now_ms,
+        )
+        self._send(call, event)
 
     def _send(self, call: _SimulatedCall, event: Event) -> None:
         """Decide the event now and deliver the decision after DECISION_LATENCY_MS."""
@@ -342,23 +352,22 @@ class _FencedPlanner:
         dispatch = decision.dispatch
         if dispatch is None:
             return
+        on_result = partial(self._send_reply, call, dispatch)
         if dispatch.action is Action.CALL:
-            self._world.run_tool(
-                call,
-                lambda outcome, execution_id: self._send(call, _build_result(call, dispatch, outcome, execution_id)),
-            )
+            self._world.run_tool(call, on_result)
         else:
             call.released = True
-            key = dispatch.idempotency_key
-            self._world.compensate(
-                call,
-                key,
-                lambda outcome, execution_id: self._send(
-                    call, _build_compensation(call, dispatch, outcome, execution_id)
-                ),
-            )
+            self._world.compensate(call, dispatch.idempotency_key, on_result)
         if self._sends_timeouts:
             self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call, dispatch))
+
+    def _send_reply(self, call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> None:
+        epoch, incarnation = dispatch.epoch, dispatch.incarnation
+        if dispatch.action is Action.CALL:
+            payload = b"" if outcome is Outcome.SUCCESS else None
+            self._send(call, Result("", call.call_id, epoch, incarnation, execution_id, outcome, payload, "g", 0))
+        else:
+            self._send(call, Compensation("", call.call_id, epoch, incarnation, execution_id, outcome, None, "c", 0))
 
     def _on_deadline(self, call: _SimulatedCall, dispatch: Dispatch) -> None:
         record = self._partition.calls[call.call_id]
@@ -371,15 +380,6 @@ class _FencedPlanner:
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
             return False
         return call.effects != (record.committed_outcome is Outcome.SUCCESS)
-
-
-def _build_result(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> Result:
-    payload = b"" if outcome is Outcome.SUCCESS else None
-    return Result("", call.call_id, dispatch.epoch, dispatch.incarnation, execution_id, outcome, payload, "g", 0)
-
-
-def _build_compensation(call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> Compensation:
-    return Compensation("", call.call_id, dispatch.epoch, dispatch.incarnation, execution_id, outcome, None, "c", 0)
 
 
 VARIANTS = (
@@ -410,10 +410,10 @@ def measure(
         planner = _LastWriterPlanner(clock, world, profile)
     else:
         policy = Policy.REPLAY if approach is Approach.REPLAY else Policy.COMPENSATE
-        planner = _FencedPlanner(clock, world, profile, policy, approach is not Approach.WAIT)
+        planner = _FencedPlanner(clock, world, profile, policy, sends_timeouts=approach is not Approach.WAIT)
     calls = [_SimulatedCall(number, sample, tool_honours_key) for number, sample in enumerate(samples)]
     for call in calls:
-        clock.schedule(call.sample.start_ms, lambda call=call: planner.start(call))  # type: ignore[misc]
+        clock.schedule(call.sample.start_ms, partial(planner.start, call))
     clock.run()
     latencies_ms = sorted(call.latency_ms for call in calls if call.latency_ms is not None)
     return PolicyMetrics(
@@ -435,56 +435,35 @@ def measure(
 
 def _quantile(sorted_ms: Sequence[int], fraction: float) -> int | None:
     """Return the nearest-rank quantile."""
-    if not sorted_ms:
-        return None
-    return sorted_ms[math.ceil(fraction * len(sorted_ms)) - 1]
+    return sorted_ms[math.ceil(fraction * len(sorted_ms)) - 1] if sorted_ms else None
 
 
 # ---- the output of `epochfence simulate --policies` --------------------------------------------------------------
 
-_COLUMNS = (
-    ("policy", 35),
-    ("ghosts", 7),
-    ("contra", 7),
-    ("double", 7),
-    ("tool", 7),
-    ("comp.", 7),
-    ("extra", 7),
-    ("open", 6),
-    ("p50", 6),
-    ("p99", 7),
-    ("max", 8),
-)
+_POLICY_WIDTH = 35
+_COLUMNS = ("ghosts", "contra", "double", "tool", "comp.", "extra", "open", "p50", "p99", "max")
+_COLUMN_WIDTHS = (7, 7, 7, 7, 7, 7, 6, 6, 7, 8)
+_NO_BREAK_SPACE = "\u00a0"
 
 
 def format_narrow(results: Sequence[PolicyMetrics], width: int) -> list[str]:
     """Format the results as a wrapped list, for terminals too narrow for the table."""
     lines = []
     for metrics in results:
-        _, _, _, *numbers = metrics
-        pairs = [f"{name}\u00a0{'-' if n is None else n}" for (name, _), n in zip(_COLUMNS[1:], numbers, strict=True)]
-        lines += [
-            format_policy_name(metrics),
-            *wrap("  ".join(pairs), width, initial_indent="  ", subsequent_indent="  "),
-        ]
-    return [line.replace("\u00a0", " ") for line in (*lines, *wrap(" ".join(LEGEND), width))]
+        pairs = [name + _NO_BREAK_SPACE + cell for name, cell in zip(_COLUMNS, _format_cells(metrics), strict=True)]
+        lines.append(format_policy_name(metrics))
+        lines += wrap("  ".join(pairs), width, initial_indent="  ", subsequent_indent="  ")
+    return [line.replace(_NO_BREAK_SPACE, " ") for line in (*lines, *wrap(" ".join(LEGEND), width))]
 
 
 def format_table(results: Sequence[PolicyMetrics]) -> list[str]:
-    lines = [
-        "".join(
-            f"{name:<{width}}" if column == 0 else f"{name:>{width}}" for column, (name, width) in enumerate(_COLUMNS)
-        )
-    ]
-    for metrics in results:
-        _, _, _, *numbers = metrics
-        cells = ["-" if number is None else str(number) for number in numbers]
-        widths = [width for _, width in _COLUMNS[1:]]
-        lines.append(
-            f"{format_policy_name(metrics):<35}"
-            + "".join(f"{cell:>{width}}" for cell, width in zip(cells, widths, strict=True))
-        )
-    return lines
+    rows = [("policy", _COLUMNS)] + [(format_policy_name(metrics), _format_cells(metrics)) for metrics in results]
+    return [name.ljust(_POLICY_WIDTH) + "".join(map(str.rjust, cells, _COLUMN_WIDTHS)) for name, cells in rows]
+
+
+def _format_cells(metrics: PolicyMetrics) -> tuple[str, ...]:
+    _approach, _tool_honours_key, _calls, *numbers = metrics
+    return tuple("-" if number is None else str(number) for number in numbers)
 
 
 LEGEND = (
@@ -497,6 +476,4 @@ LEGEND = (
 def format_policy_name(metrics: PolicyMetrics) -> str:
     if metrics.approach is not Approach.REPLAY:
         return metrics.approach
-    if metrics.tool_honours_key:
-        return f"{metrics.approach}, tool honours its key"
-    return f"{metrics.approach}, tool ignores its key"
+    return f"{metrics.approach}, tool {'honours' if metrics.tool_honours_key else 'ignores'} its key"

@@ -15,21 +15,19 @@ from typing import NamedTuple
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
-from epochfence.protocol.vocabulary import (
-    Action,
-    Cause,
-    CommittedBy,
-    Orphans,
-    Outcome,
-    Reason,
-    Status,
-    Verdict,
-)
+from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, Orphans, Outcome, Reason, Status, Verdict
 
 MAX_REMEMBERED_ORPHANS = 32
 
-Commit = tuple[int, CommittedBy, Outcome, int]
-"""(epoch, committed_by, outcome, seq)"""
+
+class _Commit(NamedTuple):
+    epoch: int
+    committed_by: CommittedBy
+    outcome: Outcome
+    seq: int
+
+    def __str__(self) -> str:
+        return str(tuple(self))
 
 
 class Failure(NamedTuple):
@@ -55,7 +53,7 @@ class _TrackedCall:
     compensates_orphans: bool = False
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
     """(action, epoch) of each dispatch. Only replies to these may commit."""
-    commit: Commit | None = None
+    commit: _Commit | None = None
     settled_epoch: int | None = None
     unsettled: bool = False
     orphan_epoch: int | None = None
@@ -71,14 +69,15 @@ class _TrackedCall:
 
     @property
     def has_committed_success(self) -> bool:
-        return self.commit is not None and self.commit[1:3] == (CommittedBy.RESULT, Outcome.SUCCESS)
+        commit = self.commit
+        return commit is not None and commit.committed_by is CommittedBy.RESULT and commit.outcome is Outcome.SUCCESS
 
     @property
     def is_closed(self) -> bool:
         """Whether the call is neither in flight nor unsettled, and so may expire."""
         if self.status is Status.CANCELLED:
             return True
-        done = self.commit is not None and self.live_epoch in (self.commit[0], self.settled_epoch)
+        done = self.commit is not None and self.live_epoch in (self.commit.epoch, self.settled_epoch)
         return done and not self.unsettled
 
 
@@ -99,10 +98,8 @@ def check_properties(
     failures = []
     for index, (event, decision) in enumerate(zip(events, decisions, strict=True)):
         offset = offsets[index] if offsets else index  # a blank line leaves a gap
-        violations = [
-            *_check_sequence(index, offset, decision),
-            *_check_decision(calls_by_id, event, decision, max_body_bytes),
-        ]
+        violations = _check_sequence(index, offset, decision)
+        violations += _check_decision(calls_by_id, event, decision, max_body_bytes)
         failures += [Failure(offset, violation) for violation in violations]
     return failures
 
@@ -140,12 +137,8 @@ def _check_unknown_call(call: _TrackedCall | None, event: Event | None, decision
     if decision.reason is Reason.UNKNOWN_CALL and call is not None and not call.is_closed:
         violations.append("a call that is still open was forgotten")
     must_flag_effects = decision.reason in (Reason.UNKNOWN_CALL, Reason.MALFORMED, Reason.OVERSIZED)
-    if (
-        must_flag_effects
-        and event is not None
-        and event.call_id
-        and decision.orphaned_effect != _may_have_effect(event)
-    ):
+    has_wrong_flag = event is not None and event.call_id and decision.orphaned_effect != _may_have_effect(event)
+    if must_flag_effects and has_wrong_flag:
         if decision.orphaned_effect:
             violations.append("an event for an unknown call reports no effect, but orphaned_effect is set")
         else:
@@ -155,35 +148,24 @@ def _check_unknown_call(call: _TrackedCall | None, event: Event | None, decision
 
 def _start_tracking(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_TrackedCall, list[str]]:
     """Check a call's first decision (an open, or a cancellation by an early Timeout). Return state and violations."""
-    call = _TrackedCall(
-        decision.incarnation, decision.live_epoch, decision.status or Status.INFLIGHT, 1, max_body_bytes
-    )
+    status = decision.status or Status.INFLIGHT
+    call = _TrackedCall(decision.incarnation, decision.live_epoch, status, call_seq=1, max_body_bytes=max_body_bytes)
+    live_token = (decision.incarnation, decision.live_epoch)
     _record_dispatch(call, decision.dispatch)
     if type(event) is ToolCall:
         call.max_epochs = event.max_epochs
         call.compensates_orphans = event.orphans is Orphans.COMPENSATE
-        token = (decision.input.offset, 1)
-        is_valid = (
-            decision.verdict is Verdict.OPEN and call.status is Status.INFLIGHT and not call.has_sent_compensation
-        )
-        opened = is_valid and _get_fence_token(decision.dispatch) == token == (
-            decision.incarnation,
-            decision.live_epoch,
-        )
-        return call, [] if opened else ["a call did not open in epoch 1 of its own offset, with a CALL"]
-    is_valid = type(event) is Timeout and event.epoch == 1 and decision.verdict is Verdict.FENCE
-    cancelled = (
-        is_valid and call.status is Status.CANCELLED and (decision.incarnation, decision.live_epoch) == (None, 2)
-    )
-    if cancelled and decision.dispatch is None:
+        is_open = decision.verdict is Verdict.OPEN and status is Status.INFLIGHT and not call.has_sent_compensation
+        is_valid = is_open and _get_fence_token(decision.dispatch) == live_token == (decision.input.offset, 1)
+        return call, [] if is_valid else ["a call did not open in epoch 1 of its own offset, with a CALL"]
+    is_early_fence = type(event) is Timeout and event.epoch == 1 and decision.verdict is Verdict.FENCE
+    if is_early_fence and status is Status.CANCELLED and live_token == (None, 2) and decision.dispatch is None:
         return call, []
     return call, ["an incarnation of a call began without its ToolCall and without a timeout of epoch 1"]
 
 
 def _get_fence_token(dispatch: Dispatch | None) -> tuple[int, int] | None:
-    if dispatch is None:
-        return None
-    return (dispatch.incarnation, dispatch.epoch)
+    return None if dispatch is None else (dispatch.incarnation, dispatch.epoch)
 
 
 def _matches_incarnation(call: _TrackedCall, event: Event) -> bool:
@@ -206,9 +188,7 @@ PropertyCheck = Callable[[_TrackedCall, Event, Decision], str | None]
 def _check_continuity(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
     if decision.call_seq != call.call_seq + 1:
         return f"call_seq went from {call.call_seq} to {decision.call_seq}"
-    if decision.incarnation == call.incarnation:
-        return None
-    return "the incarnation changed without a new ToolCall"
+    return None if decision.incarnation == call.incarnation else "the incarnation changed without a new ToolCall"
 
 
 def _check_epoch_monotonic(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
@@ -223,9 +203,7 @@ def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Dec
     dispatch = decision.dispatch
     epoch_advanced = decision.live_epoch > call.live_epoch
     if dispatch is None:
-        if not epoch_advanced:
-            return None
-        return "the epoch was raised without a dispatch"
+        return "the epoch was raised without a dispatch" if epoch_advanced else None
     if not epoch_advanced:
         return f"a {dispatch.action} was dispatched without a fence before it: epoch {call.live_epoch} is still live"
     if _get_fence_token(dispatch) != (decision.incarnation, decision.live_epoch):
@@ -236,9 +214,9 @@ def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Dec
 
 
 def _check_only_live_epoch_accepted(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
-    if decision.verdict is Verdict.REJECT or type(event) is ToolCall:
-        if decision.verdict is Verdict.REJECT:
-            return None
+    if decision.verdict is Verdict.REJECT:
+        return None
+    if type(event) is ToolCall:
         return "a second ToolCall was not rejected"
     if not _matches_incarnation(call, event):
         return f"{decision.verdict} for incarnation {event.incarnation}, and the call's is {call.incarnation}"
@@ -254,14 +232,12 @@ def _check_single_commit(call: _TrackedCall, event: Event, decision: Decision) -
             return None
         return f"the commit changed from {call.commit} to {reported} without a COMMIT"
     if call.commit is not None:
-        return f"epoch {decision.committed_epoch} committed, and epoch {call.commit[0]} had committed already"
+        return f"epoch {decision.committed_epoch} committed, and epoch {call.commit.epoch} had committed already"
     if type(event) is Timeout or type(event) is ToolCall:
         return "an event that is not an answer committed"
     committed_by = CommittedBy.RESULT if type(event) is Result else CommittedBy.COMPENSATION
-    if (
-        reported != (call.live_epoch, committed_by, event.outcome, decision.seq)
-        or decision.status is not Status.COMMITTED
-    ):
+    expected = _Commit(call.live_epoch, committed_by, event.outcome, decision.seq)
+    if reported != expected or decision.status is not Status.COMMITTED:
         return f"a COMMIT has {reported}, which is not the answer in the live epoch"
     if event.outcome not in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.OK):
         return f"the outcome {event.outcome} committed"
@@ -290,15 +266,9 @@ def _check_settle_ends_clean_up(call: _TrackedCall, event: Event, decision: Deci
     if decision.verdict is not Verdict.SETTLE:
         return None
     was_dispatched = (Action.COMPENSATE, call.live_epoch) in call.dispatched
-    if (
-        was_dispatched
-        and type(event) is Compensation
-        and event.outcome is Outcome.OK
-        and call.commit is not None
-        and call.live_epoch not in (call.commit[0], call.settled_epoch)
-    ):
-        return None
-    return "a SETTLE was not for a clean-up in flight"
+    is_ok = type(event) is Compensation and event.outcome is Outcome.OK
+    is_clean_up = call.commit is not None and call.live_epoch not in (call.commit.epoch, call.settled_epoch)
+    return None if was_dispatched and is_ok and is_clean_up else "a SETTLE was not for a clean-up in flight"
 
 
 def _check_orphan_flag(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
@@ -365,39 +335,20 @@ def _check_compensation_key(call: _TrackedCall, event: Event, decision: Decision
 
 
 def _check_double_compensation(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
-    is_double = _is_double_compensation(call, event)
+    execution_id = _get_successful_undo_id(call, event)
+    is_double = execution_id is not None and call.first_ok_execution not in (None, execution_id)
     if (decision.reason is Reason.DOUBLE_COMPENSATION) == is_double:
         return None
-    if is_double:
-        return "a double compensation was not reported"
-    return "a double compensation did not happen"
+    return "a double compensation was not reported" if is_double else "a double compensation did not happen"
 
 
-def _is_double_compensation(call: _TrackedCall, event: Event) -> bool:
-    first_execution = call.first_ok_execution
-    return (
-        _is_ok_for_current_key(call, event)
-        and first_execution is not None
-        and get_execution_id(event) != first_execution
-    )
-
-
-def _is_ok_for_current_key(call: _TrackedCall, event: Event) -> bool:
+def _get_successful_undo_id(call: _TrackedCall, event: Event) -> str | None:
+    """Return the execution id if the event is a valid Compensation OK under the call's current compensation key."""
     if type(event) is not Compensation or event.outcome is not Outcome.OK or call.compensation_key is None:
-        return False
-    if (
-        not event.execution_id
-        or len(event.payload or b"") > call.max_body_bytes
-        or not _matches_incarnation(call, event)
-    ):
-        return False
-    return event.epoch is not None and call.key_first_epoch <= event.epoch <= call.live_epoch
-
-
-def get_execution_id(event: Event) -> str | None:
-    if type(event) is Result or type(event) is Compensation:
-        return event.execution_id
-    return None
+        return None
+    is_well_formed = event.execution_id and len(event.payload or b"") <= call.max_body_bytes
+    has_current_key = event.epoch is not None and call.key_first_epoch <= event.epoch <= call.live_epoch
+    return event.execution_id if is_well_formed and has_current_key and _matches_incarnation(call, event) else None
 
 
 RULES: tuple[PropertyCheck, ...] = (
@@ -426,8 +377,8 @@ def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> Non
         call.orphans.append((event.execution_id, event.outcome))
         if call.compensates_orphans or (call.commit is not None and decision.rules_version >= 2):
             call.orphan_epoch = call.live_epoch
-    if call.first_ok_execution is None and _is_ok_for_current_key(call, event):
-        call.first_ok_execution = get_execution_id(event)
+    if call.first_ok_execution is None:
+        call.first_ok_execution = _get_successful_undo_id(call, event)
     if decision.verdict is Verdict.SETTLE:
         call.settled_epoch = decision.live_epoch
     call.live_epoch = decision.live_epoch
@@ -438,14 +389,14 @@ def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> Non
     _record_dispatch(call, decision.dispatch)
 
 
-def _extract_commit(decision: Decision) -> Commit | None:
+def _extract_commit(decision: Decision) -> _Commit | None:
     epoch = decision.committed_epoch
     committed_by = decision.committed_by
     outcome = decision.committed_outcome
     seq = decision.commit_seq
     if epoch is None or committed_by is None or outcome is None or seq is None:
         return None
-    return epoch, committed_by, outcome, seq
+    return _Commit(epoch, committed_by, outcome, seq)
 
 
 def _record_dispatch(call: _TrackedCall, dispatch: Dispatch | None) -> None:

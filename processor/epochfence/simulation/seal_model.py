@@ -4,8 +4,8 @@ In version 1 of Kafka's transaction protocol, a delayed EndTxn ends whichever tr
 can expose half of one. So a decision is valid only once a following checkpoint *seals* it, and is otherwise *void*.
 
 `ModelCluster` models the brokers. `ModelSlot` models a processor that owns two partitions, each with a decision log and
-a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_scenarios.py injects
-the faults.
+a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_scenarios.py
+injects the faults.
 
 Inputs are integers from 1, and belong to the call `input % CALL_COUNT`. A call's state is a hash of its decisions.
 Deciding an input again always gives a different decision, as it may in production when topics merge in another order.
@@ -14,8 +14,9 @@ Deciding an input again always gives a different decision, as it may in producti
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from itertools import zip_longest
+from itertools import takewhile, zip_longest
 from typing import Any, NamedTuple
 
 from epochfence.protocol import decisions as stored
@@ -75,12 +76,14 @@ SealReader = Callable[[ModelDecision], list[ModelDecision]]
 
 def create_production_reader(head: ModelCheckpoint | None) -> SealReader:
     """Create a reader that starts after the checkpoint `head` (None if unknown)."""
-    seal: Seal[ModelDecision] = Seal(
-        None if head is None else SealHead(head.seq, _to_real_checkpoint(head).chain.decisions)
-    )
-    return lambda decision: seal.add(
-        decision, decision.seq, None if decision.checkpoint is None else _to_real_checkpoint(decision.checkpoint)
-    )
+    seal_head = None if head is None else SealHead(head.seq, _to_real_checkpoint(head).chain.decisions)
+    seal: Seal[ModelDecision] = Seal(seal_head)
+
+    def read(decision: ModelDecision) -> list[ModelDecision]:
+        checkpoint = None if decision.checkpoint is None else _to_real_checkpoint(decision.checkpoint)
+        return seal.add(decision, decision.seq, checkpoint)
+
+    return read
 
 
 @lru_cache(maxsize=256)
@@ -140,14 +143,21 @@ class ProducerState:
         self.pending_markers: list[str] = []
 
 
+@dataclass(slots=True)
+class ModelLogEntry:
+    producer: ProducerState | None
+    value: Any
+    state: str  # "open", until a transaction marker sets "commit" or "abort"
+
+
 class ModelCluster:
-    """The transaction coordinator and the logs. A log entry is `[producer, value, "open" | "commit" | "abort"]`."""
+    """The transaction coordinator and the logs."""
 
     def __init__(self, *, verifies_partitions: bool = True) -> None:
         self.verifies_partitions = verifies_partitions
         """Whether the broker has `transaction.partition.verification.enable` set."""
         names = [topic + partition_id for topic in ("decisions", "table") for partition_id in PARTITIONS]
-        self.logs: dict[str, list[list[Any]]] = {name: [] for name in (*names, OFFSETS)}
+        self.logs: dict[str, list[ModelLogEntry]] = {name: [] for name in (*names, OFFSETS)}
         self.producers: dict[str, ProducerState] = {}
         self.generation = 0
         """The consumer group generation, incremented by each rebalance."""
@@ -161,7 +171,7 @@ class ModelCluster:
         if producer.state == "ongoing":
             self._prepare_end(producer, "abort")
             self._flush_markers(producer)
-        producer.epoch = producer.epoch + 1
+        producer.epoch += 1
         producer.state = "empty"
         return producer.epoch
 
@@ -181,11 +191,11 @@ class ModelCluster:
         """Produce. With verification, a transaction's first write to a partition is checked by the coordinator."""
         producer = self._require_producer(name, epoch)
         log = self.logs[partition]
-        if self.verifies_partitions and not any(entry[0] is producer and entry[2] == "open" for entry in log):
+        if self.verifies_partitions and not any(entry.producer is producer and entry.state == "open" for entry in log):
             self._flush_markers(producer)
             if producer.state != "ongoing" or partition not in producer.partitions:
                 raise AbortableError
-        log.append([producer, value, "open"])
+        log.append(ModelLogEntry(producer, value, "open"))
 
     def end_transaction(self, name: str, epoch: int, action: str, *, flush_markers: bool = True) -> None:
         """EndTxn, which is idempotent. Without `flush_markers`, the caller drives `write_next_marker`."""
@@ -205,8 +215,8 @@ class ModelCluster:
         if producer.pending_markers:
             self.marker_count += 1
             for entry in self.logs[producer.pending_markers.pop(0)]:
-                if entry[0] is producer and entry[2] == "open":
-                    entry[2] = producer.state
+                if entry.producer is producer and entry.state == "open":
+                    entry.state = producer.state
 
     def _flush_markers(self, producer: ProducerState) -> None:
         name = next(name for name, candidate in self.producers.items() if candidate is producer)
@@ -214,20 +224,15 @@ class ModelCluster:
             self.write_next_marker(name)
 
     def read_committed(self, partition: str) -> list[Any]:
-        values = []
-        for _, value, state in self.logs[partition]:
-            if state == "open":
-                break
-            if state == "commit":
-                values.append(value)
-        return values
+        stable = takewhile(lambda entry: entry.state != "open", self.logs[partition])
+        return [entry.value for entry in stable if entry.state == "commit"]
 
     def read_after_timeouts(self, partition: str) -> list[Any]:
         """Time out the partition's open transactions, fencing their producers, and then read it."""
         for name, producer in self.producers.items():
-            if any(entry[0] is producer and entry[2] == "open" for entry in self.logs[partition]):
+            if any(entry.producer is producer and entry.state == "open" for entry in self.logs[partition]):
                 self.init_producer(name)
-        if any(state == "open" for _, _, state in self.logs[partition]):
+        if any(entry.state == "open" for entry in self.logs[partition]):
             raise RefusedError("a transaction that nobody ends is open for ever")
         return self.read_committed(partition)
 
@@ -258,6 +263,7 @@ class ModelSlot:
         self.rules = rules
         self.name = name
         self.states: dict[str, CommittedState] = {}
+        self.pending_states: dict[str, CommittedState] = {}  # replaces `states` when the transaction commits
         self.generation = cluster.generation
         self.epoch = cluster.init_producer(name)
         self.restore()
@@ -266,9 +272,8 @@ class ModelSlot:
         """Restore each partition separately, because a transaction may be sealed in only one of them."""
         offsets = self.cluster.read_after_timeouts(OFFSETS)
         for partition_id in PARTITIONS:
-            log = filter_sealed(
-                self.rules, self.cluster.read_after_timeouts("decisions" + partition_id), INITIAL_CHECKPOINT
-            )
+            committed = self.cluster.read_after_timeouts("decisions" + partition_id)
+            log = filter_sealed(self.rules, committed, INITIAL_CHECKPOINT)
             last = log[-1].checkpoint if log else INITIAL_CHECKPOINT
             if last is None:
                 raise RefusedError("the last decision has no checkpoint")
@@ -281,7 +286,8 @@ class ModelSlot:
             # Repair the table, modelled as a separate atomic transaction.
             if compact(table) != expected:
                 rows = dict.fromkeys(compact(table)) | expected
-                self.cluster.logs["table" + partition_id] += [[None, row, "commit"] for row in rows.items()]
+                repairs = [ModelLogEntry(None, row, "commit") for row in rows.items()]
+                self.cluster.logs["table" + partition_id] += repairs
             self.states[partition_id] = CommittedState(last, calls, frozenset())
 
     def _check_for_loss(self, last: ModelCheckpoint, next_input: int, committed_seq: int) -> None:
@@ -295,11 +301,8 @@ class ModelSlot:
         """Apply newer decisions on top of the table, or replay the entire log if the table is not trusted."""
         table_checkpoint: ModelCheckpoint | None = rows.pop("checkpoint", None)
         is_trusted = table_checkpoint is not None
-        if self.rules.compare_checkpoint:
-            is_trusted = table_checkpoint is not None and table_checkpoint in (
-                INITIAL_CHECKPOINT,
-                *(decision.checkpoint for decision in log),
-            )
+        if is_trusted and self.rules.compare_checkpoint:
+            is_trusted = table_checkpoint in (INITIAL_CHECKPOINT, *(decision.checkpoint for decision in log))
         calls = rows if is_trusted else {}
         for decision in log:
             if table_checkpoint is None or not is_trusted or decision.seq > table_checkpoint.seq:
@@ -310,7 +313,7 @@ class ModelSlot:
         """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
         ModelSlot.attempts += 1
         writes: dict[str, list[Any]] = {}
-        self.pending_states: dict[str, CommittedState] = {}
+        self.pending_states = {}
         for partition_id, count in zip(PARTITIONS, input_counts, strict=True):
             last, calls, dirty_calls = self.states[partition_id]
             calls = dict(calls)
@@ -345,21 +348,17 @@ class ModelSlot:
         "first", "last" or "both".
         """
         positions = {
-            partition_id: (
-                self.pending_states[partition_id].checkpoint.next_input,
-                self.states[partition_id].checkpoint.seq,
-            )
-            for partition_id in PARTITIONS
+            partition_id: (pending.checkpoint.next_input, self.states[partition_id].checkpoint.seq)
+            for partition_id, pending in self.pending_states.items()
         }
         commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, positions))]
         records: list[tuple[str, Any]] = []
         if write_order == "together":
             rows = zip_longest(*([(partition, value) for value in values] for partition, values in writes.items()))
-            records = [
-                ("add", list(writes)),
-                *(("write", row) for round_robin in rows for row in round_robin if row is not None),
-            ]
+            records.append(("add", list(writes)))
+            records += [("write", row) for round_robin in rows for row in round_robin if row is not None]
         else:
+            # A log's name ends with its partition id, so reversed names sort by partition.
             for partition in sorted(writes, key=lambda name: name[::-1], reverse=write_order == "down"):
                 records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
         first = commit_offsets if offsets_position in ("first", "both") else []
@@ -433,32 +432,31 @@ class ReaderChecks:
     def _check_lookups(self, log: list[ModelDecision], sealed_log: list[ModelDecision]) -> None:
         """Check a lookup from every position, since a binary search may land on any copy of a seq."""
         for start, candidate in enumerate(log):
-            expected = None
-            if candidate.seq <= len(sealed_log):
-                expected = sealed_log[candidate.seq - 1]
+            expected = sealed_log[candidate.seq - 1] if candidate.seq <= len(sealed_log) else None
             if self._find_decision(log[start:], candidate.seq) != expected:
                 raise WrongError("a look-up finds a decision that does not count")
 
     def _find_decision(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
         newest = log[0]
-        for decision in log if self.rules.lookup_reads_to_checkpoint else ():
+        if not self.rules.lookup_reads_to_checkpoint:
+            return newest
+        for decision in log:
             if decision.seq == seq:
                 newest = decision
             if decision.checkpoint is not None and decision.seq >= seq:
                 return newest
-        if self.rules.lookup_reads_to_checkpoint:
-            return None
-        return newest
+        return None
 
     def check_slot_state(self, slot: ModelSlot) -> None:
         """Check that the slot's in-memory state matches the sealed log, unless a transaction is open."""
         self.poll()
-        if any(state == "open" for log in self.cluster.logs.values() for _, _, state in log):
+        if any(entry.state == "open" for log in self.cluster.logs.values() for entry in log):
             return
         for partition_id, sealed_log in self.delivered.items():
             calls: dict[int, int] = {}
             for decision in sealed_log:
                 apply_decision(calls, decision)
             last = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
-            if (last, calls) != slot.states[partition_id][:2]:
+            state = slot.states[partition_id]
+            if state.checkpoint != last or state.calls != calls:
                 raise WrongError("a slot goes on from something else than the sealed log")

@@ -13,6 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import product
 from random import Random
 from typing import Any, NamedTuple
 
@@ -51,22 +52,16 @@ class FaultSchedule(NamedTuple):
 
 def iter_schedules() -> Iterator[FaultSchedule]:
     """Yield every schedule for a transaction of five decisions."""
-    for action in ("commit", "abort"):
-        for order in ("up", "down", "together"):
-            for offsets in ("first", "last"):
-                for tables in ("", "0", "01"):
-                    # The number of requests in the transaction. "together" registers all partitions in one request.
-                    step_count = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
-                    for arrival in range(step_count):
-                        for interval in (0, 1, 3):
-                            yield FaultSchedule(action, arrival, interval, order, offsets, tables)
-                            for fault_at in range(arrival, step_count):
-                                yield FaultSchedule(
-                                    action, arrival, interval, order, offsets, tables, "abort", fault_at
-                                )
-                                yield FaultSchedule(
-                                    action, arrival, interval, order, offsets, tables, "crash", fault_at
-                                )
+    variants = product(("commit", "abort"), ("up", "down", "together"), ("first", "last"), ("", "0", "01"))
+    for action, order, offsets, tables in variants:
+        # The number of requests in the transaction. "together" registers all partitions in one request.
+        step_count = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
+        for arrival, interval in product(range(step_count), (0, 1, 3)):
+            schedule = FaultSchedule(action, arrival, interval, order, offsets, tables)
+            yield schedule
+            for step in range(arrival, step_count):
+                yield schedule._replace(fault="abort", fault_step=step)
+                yield schedule._replace(fault="crash", fault_step=step)
 
 
 class LateEndTxnScenario:
@@ -87,18 +82,16 @@ class LateEndTxnScenario:
 
     def run(self) -> None:
         """Run the transaction with the late request, then more transactions and two restarts."""
-        self.run_transaction((1, 1), "01")
-        late_request = self.slot.epoch, "commit"
+        self.run_transaction(input_counts=(1, 1), table_partitions="01")
+        late_request = self.slot.epoch, self.schedule.late_action
         if self.schedule.late_action == "abort":
-            late_request = self.slot.epoch, "abort"
-            self.run_transaction((1, 1), "", fault=("abort", 5))
-        self.run_transaction(
-            (3, 2), self.schedule.table_partitions, late_request, (self.schedule.fault, self.schedule.fault_step)
-        )
-        self.run_transaction((1, 1), "01")
+            self.run_transaction(input_counts=(1, 1), table_partitions="", fault=("abort", 5))
+        fault = self.schedule.fault, self.schedule.fault_step
+        self.run_transaction((3, 2), self.schedule.table_partitions, late_request, fault)
+        self.run_transaction(input_counts=(1, 1), table_partitions="01")
         self.start_slot()
-        self.run_transaction((3, 1), "")
-        self.run_transaction((0, 0), "01")
+        self.run_transaction(input_counts=(3, 1), table_partitions="")
+        self.run_transaction(input_counts=(0, 0), table_partitions="01")
         self.start_slot()
 
     def run_transaction(
@@ -110,11 +103,8 @@ class LateEndTxnScenario:
     ) -> None:
         """Run one transaction, injecting `late_request` (producer epoch, action) and `fault` (kind, step)."""
         slot = self.slot
-        steps = slot.plan_requests(
-            slot.prepare_writes(input_counts, table_partitions),
-            self.schedule.write_order,
-            self.schedule.offsets_position,
-        )
+        writes = slot.prepare_writes(input_counts, table_partitions)
+        steps = slot.plan_requests(writes, self.schedule.write_order, self.schedule.offsets_position)
         try:
             for step_index, step in enumerate(steps):
                 if late_request is not None:
@@ -191,9 +181,9 @@ class RebalanceScenario:
     ) -> list[Any]:
         rng = self.rng
         input_counts = input_counts or (rng.randrange(1, 4), rng.randrange(3))
-        writes = slot.prepare_writes(
-            input_counts, rng.choice(("", "", "0", "01")) if table_partitions is None else table_partitions
-        )
+        if table_partitions is None:
+            table_partitions = rng.choice(("", "", "0", "01"))
+        writes = slot.prepare_writes(input_counts, table_partitions)
         offsets_position = "both" if self.rules.offsets_first_and_last else rng.choice(("first", "last"))
         return slot.plan_requests(writes, rng.choice(("up", "down", "together")), offsets_position)
 
@@ -240,7 +230,6 @@ def explore_seal(limit: int) -> SealExplorationResult:
     all_schedules = list(iter_schedules())
     schedules = all_schedules[:: math.ceil(len(all_schedules) / limit)]
     seeds = range(min(limit, _MAX_RACES))
-    violations = Counter(iter_failures(map(LateEndTxnScenario, schedules))) + Counter(
-        iter_failures(map(RebalanceScenario, seeds))
-    )
+    violations = Counter(iter_failures(map(LateEndTxnScenario, schedules)))
+    violations.update(iter_failures(map(RebalanceScenario, seeds)))
     return SealExplorationResult(len(schedules), len(seeds), len(schedules) == len(all_schedules), violations)

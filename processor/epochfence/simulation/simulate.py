@@ -104,9 +104,7 @@ def summarize_decision(decision: Decision) -> str:
     if decision.reason is not Reason.NONE:
         parts.append(decision.reason)
     if decision.status is not None:
-        incarnation = ""
-        if decision.incarnation is not None:
-            incarnation = f"@{decision.incarnation}"
+        incarnation = "" if decision.incarnation is None else f"@{decision.incarnation}"
         parts += [f"{decision.call_id}{incarnation}", f"live={decision.live_epoch}", decision.status]
     if decision.committed_epoch is not None:
         parts.append(f"committed={decision.committed_epoch}")

@@ -347,18 +347,15 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
             lines.append(line)
             size += len(line)
             if size > FILE_MAX_BYTES:
-                raise UsageError(
-                    f"{name} is longer than {FILE_MAX_BYTES >> 20} MiB: `epochfence fold` decides input of any length"
-                )
+                hint = "`epochfence fold` decides input of any length"
+                raise UsageError(f"{name} is longer than {FILE_MAX_BYTES >> 20} MiB: {hint}")
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
     trace = NamedTrace(name, "From a file.", tuple(lines))
     errors = [] if allow_undecodable else list(_iter_parse_errors(trace.lines))
     if errors:
         line_number, reason = errors[0]
-        total_suffix = ""
-        if len(errors) > 1:
-            total_suffix = f" In total, {len(errors)} lines are not events."
+        total_suffix = f" In total, {len(errors)} lines are not events." if len(errors) > 1 else ""
         hint = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
         raise UsageError(f"{name}: line {line_number} is no event: {reason}.{total_suffix} {hint}")
     return trace

@@ -173,75 +173,82 @@ def _iter_gateway_moves(
     if not call.failed and len(call.runs) < (settings.deliveries if may_restart else 1):
         started = call._replace(runs=(*call.runs, ExecutionState.RUNNING))
         yield ParticipantStep("gateway", f"starts the call of epoch {call.epoch}", _with_call(world, started), ())
-    for index, run in enumerate(call.runs):
-        if run is ExecutionState.RUNNING:
-            yield from _iter_running_moves(world, call, index, settings)
-        elif run is ExecutionState.EFFECT_APPLIED:
-            yield from _iter_applied_moves(world, call, index, settings)
-        elif run is ExecutionState.ABANDONED:
-            yield _build_execution_step(world, call, index, "dies without an effect")
-            if not _is_fenced_out(world, call, settings):
-                step = _build_execution_step(
-                    world, call, index, "has its effect without an answer", ExecutionState.DONE_WITH_EFFECT
-                )
-                yield step._replace(next_world=_apply_effect(step.next_world, call.epoch, settings))
+    for index in range(len(call.runs)):
+        yield from _Execution(world, call, index, settings).iter_moves()
 
 
-def _iter_running_moves(
-    world: WorldState, call: DispatchedCall, index: int, settings: ExplorationSettings
-) -> Iterator[ParticipantStep]:
-    may_omit_reply, may_reply_early = _get_reply_faults(settings)
-    if not _is_fenced_out(world, call, settings):
-        step = _build_execution_step(world, call, index, "has its effect", ExecutionState.EFFECT_APPLIED)
-        yield step._replace(next_world=_apply_effect(step.next_world, call.epoch, settings))
-    others = call.runs[:index] + call.runs[index + 1 :]
-    if all(run is ExecutionState.DONE_NO_EFFECT for run in others) or not settings.assumes(Promise.FAILURE_HONEST):
-        yield _build_execution_step(
-            world, call._replace(failed=True), index, "fails", ExecutionState.DONE_NO_EFFECT, settings, Outcome.FAILURE
-        )
-    yield _build_execution_step(
-        world, call, index, "ends without an effect", ExecutionState.DONE_NO_EFFECT, settings, Outcome.UNKNOWN
-    )
-    if may_omit_reply:
-        yield _build_execution_step(world, call, index, "dies without an effect, unreported")
-    if may_reply_early:
-        yield _build_execution_step(
-            world, call, index, "is given up while it runs", ExecutionState.ABANDONED, settings, Outcome.UNKNOWN
-        )
+@dataclass(frozen=True, slots=True)
+class _Execution:
+    """One run of the tool, `call.runs[index]`, and the steps that it can take next."""
 
+    world: WorldState
+    call: DispatchedCall
+    index: int
+    settings: ExplorationSettings
 
-def _iter_applied_moves(
-    world: WorldState, call: DispatchedCall, index: int, settings: ExplorationSettings
-) -> Iterator[ParticipantStep]:
-    done = ExecutionState.DONE_WITH_EFFECT
-    yield _build_execution_step(world, call, index, "is answered", done, settings, Outcome.SUCCESS)
-    yield _build_execution_step(
-        world, call, index, "is answered by a gateway that forgot", done, settings, Outcome.UNKNOWN
-    )
-    if settings.duplicates:
-        both = (Outcome.SUCCESS, Outcome.UNKNOWN)
-        yield _build_execution_step(
-            world, call, index, "is answered, and again by a gateway that forgot", done, settings, *both
-        )
-    if settings.broken is Promise.FAILURE_HONEST:
-        yield _build_execution_step(world, call, index, "is told as a failure", done, settings, Outcome.FAILURE)
-    if _get_reply_faults(settings)[0]:
-        yield _build_execution_step(world, call, index, "dies after its effect, unreported", done)
+    def iter_moves(self) -> Iterator[ParticipantStep]:
+        match self.call.runs[self.index]:
+            case ExecutionState.RUNNING:
+                yield from self._iter_running_moves()
+            case ExecutionState.EFFECT_APPLIED:
+                yield from self._iter_applied_moves()
+            case ExecutionState.ABANDONED:
+                yield self._build_step("dies without an effect", ExecutionState.DONE_NO_EFFECT)
+                yield from self._try_effect("has its effect without an answer", ExecutionState.DONE_WITH_EFFECT)
 
+    def _iter_running_moves(self) -> Iterator[ParticipantStep]:
+        done = ExecutionState.DONE_NO_EFFECT
+        yield from self._try_effect("has its effect", ExecutionState.EFFECT_APPLIED)
+        other_runs = self.call.runs[: self.index] + self.call.runs[self.index + 1 :]
+        if all(run is done for run in other_runs) or not self.settings.assumes(Promise.FAILURE_HONEST):
+            yield self._build_step("fails", done, Outcome.FAILURE, mark_failed=True)
+        yield self._build_step("ends without an effect", done, Outcome.UNKNOWN)
+        if self._may_ignore(Promise.ANSWERED):
+            yield self._build_step("dies without an effect, unreported", done)
+        if self._may_ignore(Promise.ANSWERED_LAST):
+            yield self._build_step("is given up while it runs", ExecutionState.ABANDONED, Outcome.UNKNOWN)
 
-def _get_reply_faults(settings: ExplorationSettings) -> tuple[bool, bool]:
-    """Return whether an execution may (end without a reply, be replied to while still running)."""
-    is_final = settings.assumes(Promise.FINAL)
-    return is_final or settings.broken is Promise.ANSWERED, is_final or settings.broken is Promise.ANSWERED_LAST
+    def _iter_applied_moves(self) -> Iterator[ParticipantStep]:
+        done = ExecutionState.DONE_WITH_EFFECT
+        yield self._build_step("is answered", done, Outcome.SUCCESS)
+        yield self._build_step("is answered by a gateway that forgot", done, Outcome.UNKNOWN)
+        if self.settings.duplicates:
+            both = (Outcome.SUCCESS, Outcome.UNKNOWN)
+            yield self._build_step("is answered, and again by a gateway that forgot", done, *both)
+        if self.settings.broken is Promise.FAILURE_HONEST:
+            yield self._build_step("is told as a failure", done, Outcome.FAILURE)
+        if self._may_ignore(Promise.ANSWERED):
+            yield self._build_step("dies after its effect, unreported", done)
 
+    def _may_ignore(self, reply_promise: Promise) -> bool:
+        """A final compensator blocks late effects, so it makes the promises about replies unnecessary."""
+        return self.settings.assumes(Promise.FINAL) or self.settings.broken is reply_promise
 
-def _is_fenced_out(world: WorldState, call: DispatchedCall, settings: ExplorationSettings) -> bool:
-    return settings.assumes(Promise.FINAL) and call.epoch < world.highest_token
+    def _try_effect(self, description: str, state: ExecutionState) -> Iterator[ParticipantStep]:
+        """Yield the step that applies the effect, unless the resource rejects this epoch as stale."""
+        if self.settings.assumes(Promise.FINAL) and self.call.epoch < self.world.highest_token:
+            return
+        step = self._build_step(description, state)
+        yield step._replace(next_world=_apply_effect(step.next_world, self.call.epoch, self.settings))
+
+    def _build_step(
+        self, description: str, state: ExecutionState, *outcomes: Outcome, mark_failed: bool = False
+    ) -> ParticipantStep:
+        """Move the execution to `state`, sending one reply per outcome."""
+        call = self.call
+        runs = (*call.runs[: self.index], state, *call.runs[self.index + 1 :])
+        next_world = _with_call(self.world, call._replace(runs=runs, failed=call.failed or mark_failed))
+        name = f"x{call.epoch}.{self.index + 1}"
+        if not outcomes:
+            return ParticipantStep("tool", f"execution {name} {description}", next_world, replies=())
+        execution_id = "x" if self.settings.broken is Promise.EXECUTION_ID else name
+        replies = tuple(PendingReply(True, call.epoch, execution_id, outcome) for outcome in outcomes)
+        return ParticipantStep("gateway", f"execution {name} {description}: {', '.join(outcomes)}", next_world, replies)
 
 
 def _apply_effect(world: WorldState, epoch: int, settings: ExplorationSettings) -> WorldState:
-    is_deduplicated = settings.assumes(Promise.KEY_HONOURED)
-    effects = max(world.effects, min(world.effects + 1, 1)) if is_deduplicated else world.effects + 1
+    is_deduplicated = settings.assumes(Promise.KEY_HONOURED) and world.effects > 0
+    effects = world.effects if is_deduplicated else world.effects + 1
     return _record_token(world._replace(effects=effects), epoch, settings)
 
 
@@ -249,31 +256,6 @@ def _record_token(world: WorldState, epoch: int, settings: ExplorationSettings) 
     if not settings.assumes(Promise.FINAL):
         return world
     return world._replace(highest_token=max(world.highest_token, epoch))
-
-
-def _build_execution_step(
-    world: WorldState,
-    call: DispatchedCall,
-    index: int,
-    description: str,
-    new_state: ExecutionState = ExecutionState.DONE_NO_EFFECT,
-    settings: ExplorationSettings | None = None,
-    *outcomes: Outcome,
-) -> ParticipantStep:
-    """Move execution `index` to `new_state`, sending one reply per outcome."""
-    runs = (*call.runs[:index], new_state, *call.runs[index + 1 :])
-    shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
-    execution_id = "x" if shared_id else f"x{call.epoch}.{index + 1}"
-    replies = tuple(PendingReply(True, call.epoch, execution_id, outcome) for outcome in outcomes)
-    next_world = _with_call(world, call._replace(runs=runs))
-    outcome_text = ", ".join(outcomes)
-    actor = "gateway" if outcomes else "tool"
-    return ParticipantStep(
-        actor,
-        f"execution x{call.epoch}.{index + 1} {description}" + (f": {outcome_text}" if outcome_text else ""),
-        next_world,
-        replies,
-    )
 
 
 def _with_call(world: WorldState, call: DispatchedCall) -> WorldState:
@@ -287,43 +269,31 @@ def _with_call(world: WorldState, call: DispatchedCall) -> WorldState:
 def _iter_compensator_moves(
     world: WorldState, pending: PendingCompensation, settings: ExplorationSettings
 ) -> Iterator[ParticipantStep]:
-    epoch = pending.epoch
-    key = pending.key
-    compensations = tuple(
-        pending._replace(delivery_count=pending.delivery_count + 1) if other.epoch == epoch else other
-        for other in world.compensations
-    )
+    epoch, key = pending.epoch, pending.key
+
+    def reply(description: str, next_world: WorldState, outcome: Outcome, execution_id: str) -> ParticipantStep:
+        compensation = PendingReply(False, epoch, execution_id, outcome)
+        return ParticipantStep("compensator", description, next_world, (compensation,))
+
+    delivered = pending._replace(delivery_count=pending.delivery_count + 1)
+    compensations = tuple(delivered if other.epoch == epoch else other for other in world.compensations)
     before = world._replace(compensations=compensations)
     execution_id = f"c{key}"
     if key in world.completed_undo_keys:
         reported_id = f"{execution_id}.{epoch}" if settings.broken is Promise.IDEMPOTENT_SKIP else execution_id
-        yield _build_compensator_step(
-            f"skips key {key} in epoch {epoch}, it is done: OK", before, epoch, Outcome.OK, reported_id
-        )
+        yield reply(f"skips key {key} in epoch {epoch}, it is done: OK", before, Outcome.OK, reported_id)
         return
     undone = _undo(before, epoch, settings)
     done = undone._replace(completed_undo_keys=tuple(sorted((*undone.completed_undo_keys, key))))
-    yield _build_compensator_step(f"undoes under key {key} in epoch {epoch}: OK", done, epoch, Outcome.OK, execution_id)
-    yield _build_compensator_step(f"fails in epoch {epoch}: FAILED", before, epoch, Outcome.FAILED, f"f{epoch}")
-    yield _build_compensator_step(
-        f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, epoch, Outcome.UNKNOWN, f"u{epoch}"
-    )
+    yield reply(f"undoes under key {key} in epoch {epoch}: OK", done, Outcome.OK, execution_id)
+    yield reply(f"fails in epoch {epoch}: FAILED", before, Outcome.FAILED, f"f{epoch}")
+    yield reply(f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, Outcome.UNKNOWN, f"u{epoch}")
     yield ParticipantStep("compensator", f"undoes in epoch {epoch} and dies", undone, ())
     if settings.broken is Promise.OK_HONEST:
         falsely_done = before._replace(completed_undo_keys=done.completed_undo_keys)
-        yield _build_compensator_step(
-            f"does nothing in epoch {epoch}: OK", falsely_done, epoch, Outcome.OK, execution_id
-        )
+        yield reply(f"does nothing in epoch {epoch}: OK", falsely_done, Outcome.OK, execution_id)
 
 
 def _undo(world: WorldState, epoch: int, settings: ExplorationSettings) -> WorldState:
-    effects = 0
-    if settings.broken is Promise.NO_BLIND_INVERSE:
-        effects = max(world.effects - 1, -1)
+    effects = max(world.effects - 1, -1) if settings.broken is Promise.NO_BLIND_INVERSE else 0
     return _record_token(world._replace(effects=effects), epoch, settings)
-
-
-def _build_compensator_step(
-    description: str, next_world: WorldState, epoch: int, outcome: Outcome, execution_id: str
-) -> ParticipantStep:
-    return ParticipantStep("compensator", description, next_world, (PendingReply(False, epoch, execution_id, outcome),))

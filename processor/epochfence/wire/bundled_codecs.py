@@ -38,11 +38,8 @@ def get_decoder(schema: str) -> Decoder:
 @cache
 def versions_by_fingerprint(schema: str) -> dict[bytes, str]:
     """Map the fingerprint of each released version of a schema to its name, oldest first."""
-    names = (
-        *(versioned_name for versioned_name in legacy_schema_names() if _strip_version(versioned_name) == schema),
-        schema,
-    )
-    return {fingerprint(load_schema(name)): name for name in names}
+    legacy_names = [name for name in legacy_schema_names() if _strip_version(name) == schema]
+    return {fingerprint(load_schema(name)): name for name in (*legacy_names, schema)}
 
 
 @cache
@@ -51,23 +48,18 @@ def shapes_by_version(schema: str) -> dict[str, Record]:
 
     The trees omit docs, defaults, namespaces and Java hints, so a registry's copy matches even if those differ.
     """
-    return {
-        versioned_name: parse_record(load_schema(versioned_name))
-        for versioned_name in versions_by_fingerprint(schema).values()
-    }
+    return {name: parse_record(load_schema(name)) for name in versions_by_fingerprint(schema).values()}
 
 
 @cache
 def checkpoint_encoders() -> dict[bytes, Encoder]:
     """Map the fingerprint of each `decision` schema version to the encoder for its embedded checkpoint."""
-    return {
-        schema_fingerprint: get_encoder(
-            versioned_schema_name(int(_parse_version(versioned_name)), "checkpoint")
-            if _parse_version(versioned_name)
-            else "checkpoint"
-        )
-        for schema_fingerprint, versioned_name in versions_by_fingerprint("decision").items()
-    }
+    encoders = {}
+    for decision_fingerprint, decision_schema in versions_by_fingerprint("decision").items():
+        version = _parse_version(decision_schema)
+        checkpoint_schema = versioned_schema_name(int(version), "checkpoint") if version else "checkpoint"
+        encoders[decision_fingerprint] = get_encoder(checkpoint_schema)
+    return encoders
 
 
 @cache

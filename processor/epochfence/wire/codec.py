@@ -40,7 +40,9 @@ FRAME_BYTES: Final = 10
 CONFLUENT_MAGIC: Final = b"\0"
 CONFLUENT_FRAME_BYTES: Final = 5
 NO_REGISTRY_ID: Final = -1
+# The caches are bounded so that a producer cannot exhaust memory with schemas.
 _MAX_REGISTRY_IDS: Final = 4_096
+_MAX_RESOLVERS: Final = 256
 
 MAX_RECORD_BYTES: Final = 1 << 20
 """Records whose key plus value exceed this are not decoded, since a decision echoing their ids might not fit.
@@ -48,9 +50,9 @@ MAX_RECORD_BYTES: Final = 1 << 20
 They can arrive because max.message.bytes limits only the compressed batch.
 """
 
-_TOOL_CALL_V1, _DECISION_V1, _CHECKPOINT_V1 = (
-    versioned_schema_name(1, name) for name in ("tool_call", "decision", "checkpoint")
-)
+_TOOL_CALL_V1: Final = versioned_schema_name(1, "tool_call")
+_DECISION_V1: Final = versioned_schema_name(1, "decision")
+_CHECKPOINT_V1: Final = versioned_schema_name(1, "checkpoint")
 
 CHECKPOINT_KEY: Final = b"\0checkpoint"
 """The checkpoint's key in the `epoch-table` topic. It cannot collide, since no call_id starts with NUL."""
@@ -147,9 +149,8 @@ class ValueDecoder:
         schema_name = self.schema_names_by_id.get(schema_id)
         if schema_name is None:
             shape = self._get_resolver(self._lookup.by_registry_id(schema_id)).writer_shape
-            schema_name = next(
-                (name for name, bundled_shape in shapes_by_version(self._schema).items() if bundled_shape == shape), ""
-            )
+            bundled_shapes = shapes_by_version(self._schema)
+            schema_name = next((name for name, bundled in bundled_shapes.items() if bundled == shape), "")
             if len(self.schema_names_by_id) >= _MAX_REGISTRY_IDS:
                 self.schema_names_by_id.clear()
             self.schema_names_by_id[schema_id] = schema_name
@@ -171,15 +172,9 @@ class ValueDecoder:
             raise DecodeError("its writer's schema was not found")
         resolver = self._resolvers.get(text)
         if resolver is None:
-            resolver = SchemaResolver(
-                text,
-                load_schema(self._schema),
-                CLASSES,
-                ENUMS,
-                reject_unrecognized=self._schema in EVENT_SCHEMAS.values(),
-            )
-            if len(self._resolvers) >= 256:
-                # Bound the cache so that a producer cannot exhaust memory with schemas.
+            is_event = self._schema in EVENT_SCHEMAS.values()
+            resolver = SchemaResolver(text, load_schema(self._schema), CLASSES, ENUMS, reject_unrecognized=is_event)
+            if len(self._resolvers) >= _MAX_RESOLVERS:
                 self._resolvers.clear()
             self._resolvers[text] = resolver
         return resolver
@@ -313,19 +308,15 @@ class OutputDecoder:
 
         This is ten times faster than a full decode if there is no checkpoint.
         """
-        value_frame = b"" if value is None else value[:FRAME_BYTES]
-        if (
-            value is not None
-            and value_frame in self._known_frames
-            and not all(name in value for name in _CHECKPOINT_MARKERS)
-        ):
+        frame = b"" if value is None else value[:FRAME_BYTES]
+        if value is not None and frame in self._known_frames and not all(name in value for name in _CHECKPOINT_MARKERS):
             try:
                 return SealFields(read_long(value, FRAME_BYTES)[0], None)
             except IndexError:
                 raise DecodeError("the bytes end inside a value") from None
         decision = self.decode_decision(value)
-        if value_frame.startswith(SINGLE_OBJECT_MAGIC):
-            self._known_frames.add(value_frame)
+        if frame.startswith(SINGLE_OBJECT_MAGIC):
+            self._known_frames.add(frame)
         return SealFields(decision.seq, decision.checkpoint)
 
     def decode_record(self, value: bytes | None) -> CallRecord:

@@ -10,18 +10,7 @@ from typing import Any, Protocol, cast
 
 from epochfence.wire.compiler_read import DecoderSource
 from epochfence.wire.compiler_write import EncoderSource
-from epochfence.wire.errors import DecodeError, EncodeError, UnsupportedSchemaError
 from epochfence.wire.shapes import parse_record
-
-__all__ = [
-    "DecodeError",
-    "Decoder",
-    "EncodeError",
-    "Encoder",
-    "UnsupportedSchemaError",
-    "compile_decoder",
-    "compile_encoder",
-]
 
 
 class Decoder(Protocol):

@@ -12,23 +12,9 @@ from contextlib import contextmanager
 from enum import StrEnum
 from typing import Any
 
-from epochfence.wire import varint
+from epochfence.wire import shapes, varint
 from epochfence.wire.errors import DecodeError, UnsupportedSchemaError
-from epochfence.wire.shapes import (
-    UNRECOGNIZED,
-    Array,
-    Enum,
-    Fixed,
-    Map,
-    Nullable,
-    Primitive,
-    Record,
-    Shape,
-    get_enum_members,
-    get_record_class,
-    min_encoded_size,
-    to_annotation,
-)
+from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
@@ -69,7 +55,7 @@ class DecoderSource(SourceBuilder):
                 self.line(f'raise DecodeError("{root.name}: a string is not UTF-8") from None')
             with self.block("if i > len(b):"):
                 self.line(f'raise DecodeError("{root.name}: the bytes end inside a value")')
-            self.emit_constructor(root, "", "return ", ", i")
+            self.emit_constructor(root, prefix="", before="return ", after=", i")
 
     def emit_record_functions(self, shape: Shape, inlined: bool = True) -> None:
         """Emit a function for each nullable or repeated record. Other records are inlined."""
@@ -83,7 +69,7 @@ class DecoderSource(SourceBuilder):
                     self.emitted_functions.add(shape.name)
                     with self.block(f"def read_{shape.name}_record(b: bytes, i: int) -> tuple[{shape.name}, int]:"):
                         self.emit_fields(shape, "")
-                        self.emit_constructor(shape, "", "return ", ", i")
+                        self.emit_constructor(shape, prefix="", before="return ", after=", i")
                     self.line()
                     self.line()
 
@@ -94,31 +80,34 @@ class DecoderSource(SourceBuilder):
             if isinstance(field.shape, Record):
                 path = f"{prefix}{field.name}__"
                 self.emit_fields(field.shape, path)
-                self.emit_constructor(field.shape, path, f"f_{prefix}{field.name} = ", "")
+                self.emit_constructor(field.shape, path, before=f"f_{prefix}{field.name} = ", after="")
             else:
                 self.emit_value(field.shape, f"f_{prefix}{field.name}")
 
     def emit_constructor(self, record: Record, prefix: str, before: str, after: str) -> None:
         """Emit the record's constructor call, between the code fragments `before` and `after`."""
-        cls = get_record_class(record, self.classes, is_legacy=self.is_legacy)
-        opening, closing = f"{self.bind(record.name, cls)}(", ")"
+        cls = shapes.get_record_class(record, self.classes, is_legacy=self.is_legacy)
+        class_name = self.bind(record.name, cls)
+        opening, closing = f"{class_name}(", ")"
+        arguments = [f"f_{prefix}{field.name}" for field in record.fields]
         if self.is_legacy and dataclasses.is_dataclass(cls):
-            with self.block(f"{before}{opening}"):
-                self.comma_lines(f"{field.name}=f_{prefix}{field.name}" for field in record.fields)
-            self.line(f"{closing}{after}")
-            return
-        if cls.__bases__ == (tuple,) and hasattr(cls, "_fields"):
+            # Use keywords, because the class may have gained fields since this version.
+            arguments = [f"{field.name}=f_{prefix}{field.name}" for field in record.fields]
+        elif cls.__bases__ == (tuple,) and hasattr(cls, "_fields"):
             # Call tuple.__new__ directly to skip the NamedTuple's Python-level constructor.
-            opening, closing = f"new_tuple({opening[:-1]}, (", "))"
+            opening, closing = f"new_tuple({class_name}, (", "))"
         with self.block(f"{before}{opening}"):
-            self.comma_lines(f"f_{prefix}{field.name}" for field in record.fields)
+            self.comma_lines(arguments)
         self.line(f"{closing}{after}")
 
     def emit_value(self, shape: Shape, target: str) -> None:
         match shape:
+            case Primitive(name="long" | "int"):
+                self.emit_varint(target, f"read_{shape.name}")
+            case Primitive(name="boolean"):
+                self.emit_boolean(target)
             case Primitive():
-                # Each Avro primitive has an emitter method of the same name.
-                getattr(self, shape.name)(target)
+                self.emit_length_prefixed(target, is_string=shape.name == "string")
             case Fixed():
                 self.line(f"{target} = b[i : i + {shape.size}]")
                 self.line(f"i += {shape.size}")
@@ -133,17 +122,7 @@ class DecoderSource(SourceBuilder):
             case Record():
                 self.line(f"{target}, i = read_{shape.name}_record(b, i)")
 
-    def string(self, target: str) -> None:
-        self.emit_length()
-        self.line(f"{target} = b[i:end].decode()")
-        self.line("i = end")
-
-    def bytes(self, target: str) -> None:
-        self.emit_length()
-        self.line(f"{target} = b[i:end]")
-        self.line("i = end")
-
-    def emit_length(self) -> None:
+    def emit_length_prefixed(self, target: str, *, is_string: bool) -> None:
         self.line("n = b[i]")
         with self.block("if n & 129:  # negative, or more than one byte"):
             self.line("n, i = read_length(b, i)")
@@ -151,12 +130,8 @@ class DecoderSource(SourceBuilder):
         with self.block("else:"):
             self.line("i += 1")
             self.line("end = i + (n >> 1)")
-
-    def long(self, target: str) -> None:
-        self.emit_varint(target, "read_long")
-
-    def int(self, target: str) -> None:
-        self.emit_varint(target, "read_int")
+        self.line(f"{target} = b[i:end].decode()" if is_string else f"{target} = b[i:end]")
+        self.line("i = end")
 
     def emit_varint(self, target: str, reader: str) -> None:
         self.line(f"{target} = ONE_BYTE[b[i]]")
@@ -165,7 +140,7 @@ class DecoderSource(SourceBuilder):
         with self.block("else:"):
             self.line("i += 1")
 
-    def boolean(self, target: str) -> None:
+    def emit_boolean(self, target: str) -> None:
         self.line("n = b[i]")
         with self.block("if n > 1:"):
             self.line("raise bad_boolean(i)")
@@ -173,11 +148,9 @@ class DecoderSource(SourceBuilder):
         self.line("i += 1")
 
     def emit_enum(self, enum: Enum, target: str) -> None:
-        members = get_enum_members(enum, self.enums)
+        members = shapes.get_enum_members(enum, self.enums)
         if self.reject_unrecognized:
-            members = tuple(
-                None if symbol == UNRECOGNIZED else member for symbol, member in zip(enum.symbols, members, strict=True)
-            )
+            members = tuple(None if member == UNRECOGNIZED else member for member in members)
         elif None in members:
             raise UnsupportedSchemaError(f"{self.enums[enum.name].__name__} lacks the symbol {UNRECOGNIZED}")
         if enum.name not in self.table_names_by_enum:
@@ -198,13 +171,13 @@ class DecoderSource(SourceBuilder):
             self.line("n, i = read_branch(b, i)")
         with self.block("else:"):
             self.line("i += 1")
-        self.line(f"{target}: {to_annotation(item)} | None = None")
+        self.line(f"{target}: {shapes.to_annotation(item)} | None = None")
         with self.block("if n:"):
             self.emit_value(item, target)
 
     def emit_array(self, item: Shape, target: str) -> None:
         items, item_name = f"items_{target}", f"item_{target}"
-        self.line(f"{items}: list[{to_annotation(item)}] = []")
+        self.line(f"{items}: list[{shapes.to_annotation(item)}] = []")
         with self.item_loop([item], target):
             self.emit_value(item, item_name)
             self.line(f"{items}.append({item_name})")
@@ -213,9 +186,9 @@ class DecoderSource(SourceBuilder):
     def emit_map(self, item: Shape, target: str) -> None:
         """Emit code that reads a map. For duplicate keys the last value wins, as in other Avro libraries."""
         key, item_name = f"key_{target}", f"item_{target}"
-        self.line(f"{target}: dict[str, {to_annotation(item)}] = {{}}")
+        self.line(f"{target}: dict[str, {shapes.to_annotation(item)}] = {{}}")
         with self.item_loop([Primitive("string"), item], target):
-            self.string(key)
+            self.emit_length_prefixed(key, is_string=True)
             self.emit_value(item, item_name)
             self.line(f"{target}[{key}] = {item_name}")
 
@@ -232,7 +205,7 @@ class DecoderSource(SourceBuilder):
                 self.line(f"{count} = -{count}")
                 self.line("n, i = read_length(b, i)")
                 self.line(f"{block_end} = i + n")
-            self.line(f"check_count({count}, {sum(map(min_encoded_size, parts))}, b, i)")
+            self.line(f"check_count({count}, {sum(map(shapes.min_encoded_size, parts))}, b, i)")
             with self.block(f"for _ in range({count}):"):
                 yield
             with self.block(f"if {block_end} is not None:"):

@@ -9,21 +9,9 @@ from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Any
 
-from epochfence.wire import varint
+from epochfence.wire import shapes, varint
 from epochfence.wire.errors import EncodeError
-from epochfence.wire.shapes import (
-    Array,
-    Enum,
-    Fixed,
-    Map,
-    Nullable,
-    Primitive,
-    Record,
-    Shape,
-    get_enum_members,
-    get_record_class,
-    to_annotation,
-)
+from epochfence.wire.shapes import Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.source import SourceBuilder, codec_function_name
 
 NULL_TAG, NON_NULL_TAG = b"\x00", b"\x02"  # the branches of ["null", X]
@@ -42,7 +30,7 @@ class BaseEncoderSource(SourceBuilder):
     def bind_symbol_table(self, enum: Enum, union_tag: bytes) -> str:
         """Bind a symbol-to-bytes table and return its name. With a `union_tag` prefix, the table also encodes None."""
         if (enum.name, union_tag) not in self.table_names:
-            members = get_enum_members(enum, self.enums) if enum.name in self.enums else enum.symbols
+            members = shapes.get_enum_members(enum, self.enums) if enum.name in self.enums else enum.symbols
             table: dict[str | None, bytes] = {None: NULL_TAG} if union_tag else {}
             table |= {member: union_tag + varint.SMALL[n] for n, member in enumerate(members) if member is not None}
             name = f"SOME_{enum.name.upper()}" if union_tag else enum.name.upper()
@@ -93,7 +81,7 @@ class EncoderSource(BaseEncoderSource):
         if name in self.emitted_functions:
             return
         self.emitted_functions.add(name)
-        with self.block(f"def {name}(r: {to_annotation(item)}) -> bytes:"):
+        with self.block(f"def {name}(r: {shapes.to_annotation(item)}) -> bytes:"):
             if isinstance(item, Record):
                 self.emit_unpack(item, "r", "")
                 self.emit_return(self.build_record_exprs(item, ""))
@@ -110,7 +98,7 @@ class EncoderSource(BaseEncoderSource):
     def emit_unpack(self, record: Record, source: str, prefix: str) -> None:
         """Emit code that reads all fields into locals, such as `f_input__offset` for the nested `input.offset`."""
         names = [f"f_{prefix}{field.name}" for field in record.fields]
-        cls = get_record_class(record, self.classes) if record.name in self.classes else object
+        cls = shapes.get_record_class(record, self.classes) if record.name in self.classes else object
         if issubclass(cls, tuple) and names:
             with self.block("("):
                 self.comma_lines(names)

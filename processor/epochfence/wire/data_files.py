@@ -20,9 +20,7 @@ def read_schema_text(name: str) -> str:
     if name not in schema_names() and name not in legacy_schema_names():
         raise KeyError(f"no schema {name!r}; there are {', '.join(schema_names())}")
     directory = "schemas" if name in schema_names() else _LEGACY_DIR
-    return (
-        _find_data_dir(directory).joinpath(name.removeprefix(f"{_LEGACY_PREFIX}/") + _SCHEMA_SUFFIX).read_text("utf-8")
-    )
+    return _read_data_file(directory, name.removeprefix(f"{_LEGACY_PREFIX}/") + _SCHEMA_SUFFIX)
 
 
 def preload_schemas() -> None:
@@ -56,29 +54,29 @@ def versioned_schema_name(version: int, name: str) -> str:
 
 def read_topic_definitions() -> dict[str, str]:
     """Return each topic's YAML by file stem, sorted."""
-    directory = _find_data_dir("topics")
-    return {
-        name: directory.joinpath(name + _TOPIC_SUFFIX).read_text("utf-8")
-        for name in _list_stems("topics", _TOPIC_SUFFIX)
-    }
+    return {name: _read_data_file("topics", name + _TOPIC_SUFFIX) for name in _list_stems("topics", _TOPIC_SUFFIX)}
 
 
 def read_outcomes_topic_definition() -> str:
     """Return the YAML for the output topic of `epochfence publish`."""
-    return _find_data_dir("topics/optional").joinpath("outcomes" + _TOPIC_SUFFIX).read_text("utf-8")
+    return _read_data_file("topics/optional", "outcomes.yaml")
 
 
 def read_outcome_schema() -> str:
-    return _find_data_dir("schemas/published").joinpath("outcome" + _SCHEMA_SUFFIX).read_text("utf-8")
+    return _read_data_file("schemas/published", "outcome.avsc")
 
 
 def read_published_decisions_topic_definition() -> str:
     """Return the YAML for the output topic of `epochfence publish --decisions`."""
-    return _find_data_dir("topics/optional").joinpath("published-decisions" + _TOPIC_SUFFIX).read_text("utf-8")
+    return _read_data_file("topics/optional", "published-decisions.yaml")
 
 
 def read_published_decision_schema() -> str:
-    return _find_data_dir("schemas/published").joinpath("decision" + _SCHEMA_SUFFIX).read_text("utf-8")
+    return _read_data_file("schemas/published", "decision.avsc")
+
+
+def _read_data_file(directory: str, filename: str) -> str:
+    return (_find_data_dir(directory) / filename).read_text("utf-8")
 
 
 def _list_stems(directory: str, suffix: str) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from functools import cache
 from typing import Any, cast
 
 from epochfence.protocol.decisions import Chain, Decision
-from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event
+from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Compensation, Event, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
@@ -72,16 +72,9 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     requires must be present, if only as an explicit null.
     """
     values = _parse_object(line)
-    if "type" not in values:
-        raise LineError("type is missing")
-    raw_type = values.pop("type")
-    event_type = raw_type.strip().lower() if isinstance(raw_type, str) else None
-    if event_type not in EVENT_TYPES:
-        raise LineError(f"type is none of {', '.join(EVENT_TYPES)}, but {_preview(raw_type)}")
+    event_type = _pop_event_type(values)
     is_offline = now_ms is None
-    timestamp_ms = (
-        _parse_integer("timestamp_ms", values.pop("timestamp_ms")) if is_offline and "timestamp_ms" in values else 0
-    )
+    timestamp_ms = _parse_integer("timestamp_ms", values.pop("timestamp_ms", 0)) if is_offline else 0
     incarnation_omitted = is_offline and event_type in ("result", "compensation") and "incarnation" not in values
     if incarnation_omitted:
         values["incarnation"] = -1
@@ -95,18 +88,32 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     unknown = min(values.keys() - set(field_names), default=None)
     if unknown is not None:
         suggestions = get_close_matches(unknown, [name for name in field_names if name not in values], n=1)
-        raise LineError(
-            f"{event_type} has no field {unknown}" + "".join(f" (did you mean {name}?)" for name in suggestions)
-        )
+        hint = f" (did you mean {suggestions[0]}?)" if suggestions else ""
+        raise LineError(f"{event_type} has no field {unknown}{hint}")
     event = CLASSES[schema["name"]](*(_parse_field(field, values) for field in schema["fields"]))
     if not is_offline:
-        required = ("epoch", "payload") if getattr(event, "outcome", None) is Outcome.SUCCESS else ("epoch",)
-        for name in required:
-            if name in field_names and name not in values:
-                raise LineError(f"{name} is missing")
-        if event_type in ("result", "compensation") and event.incarnation < 0:
-            raise LineError(f"incarnation is {event.incarnation}: it must be a whole number from 0")
+        _validate_for_sending(event, omitted_fields=set(field_names) - values.keys())
     return EventLine(cast(Event, event), timestamp_ms, incarnation_omitted)
+
+
+def _pop_event_type(values: dict[str, Any]) -> str:
+    if "type" not in values:
+        raise LineError("type is missing")
+    raw_type = values.pop("type")
+    event_type = raw_type.strip().lower() if isinstance(raw_type, str) else ""
+    if event_type not in EVENT_TYPES:
+        raise LineError(f"type is none of {', '.join(EVENT_TYPES)}, but {_preview(raw_type)}")
+    return event_type
+
+
+def _validate_for_sending(event: Event, omitted_fields: set[str]) -> None:
+    if "epoch" in omitted_fields:
+        raise LineError("epoch is missing")
+    if isinstance(event, Result | Compensation):
+        if event.outcome is Outcome.SUCCESS and "payload" in omitted_fields:
+            raise LineError("payload is missing")
+        if event.incarnation < 0:
+            raise LineError(f"incarnation is {event.incarnation}: it must be a whole number from 0")
 
 
 def _parse_object(line: bytes) -> dict[str, Any]:
@@ -129,9 +136,8 @@ def _parse_object(line: bytes) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         if text.strip() in ("[", "{"):
             raise LineError("not a JSON object: an event must stand on one line") from None
-        raise LineError(
-            f"not a JSON object: {error.msg}, at character {error.colno}{_describe_character(text, error.pos)}"
-        ) from None
+        hint = _describe_character(text, error.pos)
+        raise LineError(f"not a JSON object: {error.msg}, at character {error.colno}{hint}") from None
     except RecursionError:
         raise LineError("not a JSON object: it is nested too deep") from None
     if not isinstance(value, dict):
@@ -247,9 +253,9 @@ def _parse_bytes(name: str, value: Any) -> bytes:
     if isinstance(value, dict | list):
         try:
             return _encode_utf8(name, canonical_json(value))
-        except ValueError as error:
-            if isinstance(error, LineError):
-                raise
+        except LineError:  # also a ValueError
+            raise
+        except ValueError:
             raise LineError(f"{name} has a number that JSON does not have") from None
     raise LineError(f"{name} is neither a string nor a base64 object, nor another JSON object or array")
 
@@ -299,22 +305,18 @@ def to_json(value: Any) -> Any:
             return {"base64": base64.b64encode(value).decode("ascii")}
     if isinstance(value, Chain):
         return {"decisions": value.decisions.hex(), "inputs": value.inputs.hex()}
-    cls: type = type(value)
     if isinstance(value, dict):
         return {key: to_json(item) for key, item in value.items()}
+    cls: type = type(value)
     names = _get_field_names(cls)
     if names is not None:
-        return {
-            name: _to_hex(getattr(value, name))
-            if "digest" in name or name in _EXTRA_DIGEST_FIELDS
-            else to_json(getattr(value, name))
-            for name in names
-        }
+        return {name: _field_to_json(name, getattr(value, name)) for name in names}
     return [to_json(item) for item in value]
 
 
-def _to_hex(value: bytes | None) -> str | None:
-    return None if value is None else value.hex()
+def _field_to_json(name: str, value: Any) -> Any:
+    is_digest = "digest" in name or name in _EXTRA_DIGEST_FIELDS
+    return value.hex() if is_digest and value is not None else to_json(value)
 
 
 @cache

@@ -7,7 +7,7 @@ therefore log and retry until the registry responds or the process shuts down.
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from epochfence.errors import ClusterError, UsageError, format_install_command
@@ -23,6 +23,12 @@ MAX_CACHED = 4096
 _NO_SUCH_SCHEMA = (404, 40403)
 """HTTP status and API error code. A 404 without this code means that the URL does not point to a registry."""
 _STOP_POLL_INTERVAL_S = 0.05
+
+
+class _SchemaResponse(NamedTuple):
+    exists: bool = False
+    avro_text: str | None = None
+    retry_reason: str | None = None
 
 
 class Registry:
@@ -63,14 +69,14 @@ class Registry:
         if schema_id in self._schemas_by_id:
             return self._schemas_by_id[schema_id]
         for wait_ms in backoff_delays(self._initial_backoff_ms, self._max_backoff_ms):
-            exists, text, failure = self._request_schema(schema_id)
-            if failure is None:
+            exists, avro_text, retry_reason = self._request_schema(schema_id)
+            if retry_reason is None:
                 break
-            self._log(f"the schema registry at {self._display_url} {failure}; schema {schema_id} is waited for")
+            self._log(f"the schema registry at {self._display_url} {retry_reason}; schema {schema_id} is waited for")
             self._sleep_unless_stopped(schema_id, wait_ms)
-        if exists:
-            self._cache_schema(schema_id, text)
-        return text
+        if exists:  # a missing id may still be registered later
+            self._schemas_by_id[schema_id] = avro_text
+        return avro_text
 
     def register(self, subject: str, text: str) -> int:
         """Return the schema's id under `subject`, registering it if necessary.
@@ -79,10 +85,8 @@ class Registry:
         """
         from confluent_kafka.schema_registry import Schema, SchemaRegistryError
 
-        schema, error_prefix = (
-            Schema(text, "AVRO"),
-            f"could not register {subject}: the schema registry at {self._display_url}",
-        )
+        schema = Schema(text, "AVRO")
+        error_prefix = f"could not register {subject}: the schema registry at {self._display_url}"
         try:
             # Look it up first, so that read-only credentials work for an existing schema.
             with suppress(SchemaRegistryError):
@@ -90,10 +94,8 @@ class Registry:
                     return int(existing_id)
             return int(self._client.register_schema(subject, schema))
         except SchemaRegistryError as error:
-            status = error.http_status_code
-            raise (UsageError if status < 500 else ClusterError)(
-                f"{error_prefix} answers HTTP {status}{_format_status_hint(status)}"
-            ) from None
+            error_class = UsageError if error.http_status_code < 500 else ClusterError
+            raise error_class(f"{error_prefix} {_describe_status(error.http_status_code)}") from None
         except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
             raise ClusterError(f"{error_prefix} does not answer ({type(error).__name__})") from None
 
@@ -103,8 +105,7 @@ class Registry:
         if hasattr(self._client, "close"):
             self._client.close()
 
-    def _request_schema(self, schema_id: int) -> tuple[bool, str | None, str | None]:
-        """Make one attempt and return `(exists, avro_text, failure)`. A failure message means "retry"."""
+    def _request_schema(self, schema_id: int) -> _SchemaResponse:
         from confluent_kafka.schema_registry import SchemaRegistryError
 
         # Otherwise the client would cache a response that has no schema and return it forever.
@@ -113,18 +114,15 @@ class Registry:
             schema = self._client.get_schema(schema_id)
         except SchemaRegistryError as error:
             if (error.http_status_code, error.error_code) == _NO_SUCH_SCHEMA:
-                return False, None, None
-            return False, None, f"answers HTTP {error.http_status_code}{_format_status_hint(error.http_status_code)}"
+                return _SchemaResponse(exists=False)
+            return _SchemaResponse(retry_reason=_describe_status(error.http_status_code))
         except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
-            return False, None, f"does not answer ({type(error).__name__})"
+            return _SchemaResponse(retry_reason=f"does not answer ({type(error).__name__})")
         if schema.schema_type not in (None, "AVRO") or schema.references:
-            return True, None, None
+            return _SchemaResponse(exists=True, avro_text=None)
         if not isinstance(schema.schema_str, str):
-            return False, None, "answers without a schema"
-        return True, schema.schema_str, None
-
-    def _cache_schema(self, schema_id: int, text: str | None) -> None:
-        self._schemas_by_id[schema_id] = text
+            return _SchemaResponse(retry_reason="answers without a schema")
+        return _SchemaResponse(exists=True, avro_text=schema.schema_str)
 
     def _sleep_unless_stopped(self, schema_id: int, wait_ms: int) -> None:
         deadline = time.monotonic() + wait_ms / 1000
@@ -143,9 +141,8 @@ def _open_client(addresses: list[SplitResult], timeout_ms: int) -> "SchemaRegist
     try:
         from confluent_kafka.schema_registry import SchemaRegistryClient
     except ImportError:
-        raise UsageError(
-            f"a schema registry needs the extra `registry`: {format_install_command('registry')}"
-        ) from None
+        command = format_install_command("registry")
+        raise UsageError(f"a schema registry needs the extra `registry`: {command}") from None
     options: dict[str, object] = {
         "url": ",".join(_strip_credentials(address) for address in addresses),
         # Without a timeout, a hung registry would block the partition forever.
@@ -178,11 +175,10 @@ def _strip_credentials(address: SplitResult) -> str:
     return address._replace(netloc=address.netloc.rpartition("@")[2], query="", fragment="").geturl()
 
 
-def _format_status_hint(status: int) -> str:
-    match status:
-        case 401 | 403:
-            return " (check the user and password in schema_registry_url)"
-        case 404:
-            return " but not as a registry does (check the path in schema_registry_url)"
-        case _:
-            return ""
+def _describe_status(status: int) -> str:
+    hint = ""
+    if status in (401, 403):
+        hint = " (check the user and password in schema_registry_url)"
+    elif status == 404:
+        hint = " but not as a registry does (check the path in schema_registry_url)"
+    return f"answers HTTP {status}{hint}"

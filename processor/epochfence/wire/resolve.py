@@ -8,26 +8,15 @@ import io
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
 import fastavro
 
+from epochfence.wire import shapes
 from epochfence.wire.errors import DecodeError, UnsupportedSchemaError
-from epochfence.wire.shapes import (
-    UNRECOGNIZED,
-    Array,
-    Enum,
-    Fixed,
-    Map,
-    Nullable,
-    Primitive,
-    Record,
-    Shape,
-    get_enum_members,
-    get_record_class,
-    parse_record,
-)
+from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.validator import MAX_DEPTH, validate_value
 
 MAX_SCHEMA_CHARACTERS = 1_000_000
@@ -55,7 +44,7 @@ class SchemaResolver:
         reject_unrecognized: bool = False,
     ) -> None:
         """Raises UnsupportedSchemaError if the reader schema does not match the classes."""
-        self._reader_shape = parse_record(reader_schema)
+        self._reader_shape = shapes.parse_record(reader_schema)
         self._converter = _Converter(classes, enums, reject_unrecognized)
         self._converter.validate_classes(self._reader_shape)
         self._reader_schema = fastavro.parse_schema(dict(reader_schema))
@@ -71,7 +60,7 @@ class SchemaResolver:
             self._schema_error = str(error)
             return
         with suppress(UnsupportedSchemaError):
-            self.writer_shape = parse_record(schema)
+            self.writer_shape = shapes.parse_record(schema)
 
     def __call__(self, buffer: bytes, offset: int) -> tuple[Any, int]:
         """Return `(value, next_offset)` or raise DecodeError. The caller must check for trailing bytes."""
@@ -84,9 +73,8 @@ class SchemaResolver:
         except MemoryError:  # a local failure must not be logged as UNDECODABLE
             raise
         except Exception as error:  # noqa: BLE001 - the library raises many types for a schema that does not resolve
-            raise DecodeError(
-                f"the writer's schema does not resolve to {self._reader_shape.name}: {_describe_error(error)}"
-            ) from None
+            cause = _describe_error(error)
+            raise DecodeError(f"the writer's schema does not resolve to {self._reader_shape.name}: {cause}") from None
         if stream.tell() != end - offset:
             raise DecodeError("the writer's schema does not account for all of the value")
         return self._converter.convert(self._reader_shape, raw_record), end
@@ -148,25 +136,23 @@ def _sanitize_field(field: Any, depth: int) -> Any:
     return sanitized | {"type": _sanitize_schema(field.get("type"), depth)}
 
 
+@dataclass
 class _Converter:
     """Converts fastavro's dictionaries to the classes of the protocol and checks every type."""
 
-    def __init__(
-        self, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], reject_unrecognized: bool
-    ) -> None:
-        self.classes = classes
-        self.enums = enums
-        self.reject_unrecognized = reject_unrecognized
+    classes: Mapping[str, type]
+    enums: Mapping[str, type[StrEnum]]
+    reject_unrecognized: bool
 
     def validate_classes(self, shape: Shape) -> None:
         """Raise UnsupportedSchemaError unless every record and enum has a matching class."""
         match shape:
             case Record():
-                get_record_class(shape, self.classes)
+                shapes.get_record_class(shape, self.classes)
                 for field in shape.fields:
                     self.validate_classes(field.shape)
             case Enum():
-                get_enum_members(shape, self.enums)
+                shapes.get_enum_members(shape, self.enums)
             case Nullable() | Array() | Map():
                 self.validate_classes(shape.item)
 

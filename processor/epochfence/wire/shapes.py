@@ -174,13 +174,12 @@ class _Parser:
         if not isinstance(name, str) or not all(_NAME.fullmatch(part) for part in name.split(".")):
             raise UnsupportedSchemaError(f"not a type name: {_describe(name)}")
         full_name = _full_name(name, schema.get("namespace", namespace))
-        short_name = full_name.rpartition(".")[2]
-        if full_name in self.in_progress or any(
-            existing.rpartition(".")[2] == short_name for existing in self.types_by_full_name
-        ):
+        inner_namespace, _, short_name = full_name.rpartition(".")
+        is_taken = any(existing.rpartition(".")[2] == short_name for existing in self.types_by_full_name)
+        if is_taken or full_name in self.in_progress:
             raise UnsupportedSchemaError(f"two types have the name {short_name}")
         self.in_progress.add(full_name)
-        self.types_by_full_name[full_name] = shape = self.parse_body(short_name, full_name.rpartition(".")[0], schema)
+        self.types_by_full_name[full_name] = shape = self.parse_body(short_name, inner_namespace, schema)
         self.in_progress.discard(full_name)
         return shape
 

@@ -24,7 +24,7 @@ def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
         "read_from": snapshot.read_from_seq,
         "calls": [[entry.tool, entry.incarnation, entry.marks, entry.omitted] for entry in snapshot.entries],
     }
-    return zlib.compress(json.dumps(fields, separators=(",", ":")).encode(), 1)
+    return zlib.compress(json.dumps(fields, separators=(",", ":")).encode(), level=1)
 
 
 def decode_snapshot(header: bytes, checkpoint: Checkpoint | None) -> Snapshot:
@@ -48,11 +48,9 @@ def decode_snapshot(header: bytes, checkpoint: Checkpoint | None) -> Snapshot:
 
 def _is_valid_entry(entry: SnapshotEntry, max_seq: int) -> bool:
     types = [type(value) for value in (entry.tool, entry.incarnation, entry.marks, entry.omitted)]
-    return (
-        types == [str, int, list, int]
-        and bool(entry.marks)
-        and all(_is_valid_mark(mark, max_seq) for mark in entry.marks)
-    )
+    if types != [str, int, list, int] or not entry.marks:
+        return False
+    return all(_is_valid_mark(mark, max_seq) for mark in entry.marks)
 
 
 def _is_valid_mark(value: Any, max_seq: int) -> bool:

@@ -13,7 +13,7 @@ from epochfence.wire.shapes import Record
 
 def codec_function_name(operation: str, record: Record, version: str) -> str:
     """Return a name such as `decode_Decision`, or `decode_Decision_1` for a legacy schema version."""
-    return f"{operation}_{record.name}{version and f'_{version}'}"
+    return f"{operation}_{record.name}_{version}" if version else f"{operation}_{record.name}"
 
 
 class SourceBuilder:

@@ -14,17 +14,7 @@ from epochfence.engine.fused.calls import TEMPLATES, DecisionTemplate
 from epochfence.engine.fused.events import EventFields
 from epochfence.engine.merge import InputRecord
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.vocabulary import (
-    Action,
-    Cause,
-    CommittedBy,
-    EventType,
-    Kind,
-    Outcome,
-    Reason,
-    Status,
-    Verdict,
-)
+from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Kind, Outcome, Reason, Status, Verdict
 from epochfence.wire.appending import put_bytes, put_int, put_long, put_string
 from epochfence.wire.varint import write_int, write_long
 
@@ -139,12 +129,12 @@ def _put_event_fields(out: BytesWriter, event: EventFields) -> None:
     out.append(_PRESENT)
     put_long(out, event.epoch)
     if event.kind is EventType.TIMEOUT:
-        out.append(_NULL)
+        out.append(_NULL)  # outcome
         out.write(_CAUSES[event.cause])
-        out.append(_NULL)
+        out.append(_NULL)  # execution_id
     else:
         out.write(_OUTCOMES[event.outcome])
-        out.append(_NULL)
+        out.append(_NULL)  # cause
         _put_optional_bytes(out, event.execution_id)
 
 

@@ -90,8 +90,7 @@ class EventFields:
 
     def _read_header(self, topic_index: int, value: bytes) -> str:
         """Position the reader after the header. Return the writer's schema name, or "" if it is unknown."""
-        # Confluent's magic byte.
-        if value[0] == 0:
+        if value[0] == 0:  # Confluent's magic byte
             self._reader.reset(value, CONFLUENT_FRAME_BYTES)
             return self._schema_names_by_id[topic_index].get(parse_registry_id(value), "")
         self._reader.reset(value, FRAME_BYTES)

@@ -136,11 +136,11 @@ def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict
 
 def _write_decimal(buffer: BytesWriter, number: i64) -> None:
     """Append a space and a non-negative integer in ASCII."""
-    buffer.append(32)
+    buffer.append(32)  # ord(" ")
     _write_digits(buffer, number)
 
 
 def _write_digits(buffer: BytesWriter, number: i64) -> None:
     if number >= 10:
         _write_digits(buffer, number // 10)
-    buffer.append(u8(48 + number % 10))
+    buffer.append(u8(48 + number % 10))  # 48 is ord("0")

@@ -89,6 +89,7 @@ class FusedPath:
 
     def _parse_and_validate(self, input_record: InputRecord, key: bytes, value: bytes) -> None:
         """Parse the record into `self._event` and run the admission checks common to calls and ledgers."""
+        # Keys that start with NUL are reserved for the state table's own rows.
         if not 0 < len(key) <= MAX_CALL_ID_BYTES or key[0] == 0 or len(key) + len(value) > MAX_RECORD_BYTES:
             raise UnusualError
         if murmur2_partition(key, self._partition_count) != self._partition_id:
