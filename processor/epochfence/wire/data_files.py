@@ -38,11 +38,12 @@ def schema_names() -> tuple[str, ...]:
 @cache
 def legacy_schema_names() -> tuple[str, ...]:
     """Return the names of released schema versions that have been superseded, oldest first."""
-    version_dirs = sorted(_find_data_dir(_LEGACY_DIR).iterdir(), key=lambda directory: int(directory.name))
+    # Ignore stray files such as .DS_Store.
+    versions = [entry.name for entry in _find_data_dir(_LEGACY_DIR).iterdir() if entry.name.isdecimal()]
     return tuple(
-        f"{_LEGACY_PREFIX}/{directory.name}/{name}"
-        for directory in version_dirs
-        for name in _list_stems(f"{_LEGACY_DIR}/{directory.name}", _SCHEMA_SUFFIX)
+        f"{_LEGACY_PREFIX}/{version}/{name}"
+        for version in sorted(versions, key=int)
+        for name in _list_stems(f"{_LEGACY_DIR}/{version}", _SCHEMA_SUFFIX)
     )
 
 
