@@ -1,12 +1,13 @@
-"""Human-readable summaries of tool calls, shared by the CLI, web pages, JSON output and alerts. No I/O.
+"""Derives the state of a tool call from the processor's decisions, and describes it to operators. No I/O.
 
-A `Story` is the summary of one call, for example: "book timed out after 5 s and succeeded 2 s later. It is undone."
-- `story`: the `Story` class.
-- `sentences`: builds its text.
-- `commands`: the CLI commands suggested to an operator.
-- `causes`: keys for grouping escalated calls.
-- `backend_uuid`: the UUID under which a backend may have stored a call.
-- `bodies`: decodes arguments and results.
+`Story.of(call_id, decisions).sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
+
+- State: `call_view` holds what is known about one call, including one of the seven `states`. `view_updates` folds
+  decisions into it. `dispatches` and `progress` track the work that clients still have to do.
+- Text: `story` extends that view with `sentences`, suggested `commands`, decoded `bodies` and the `backend_uuid`, for
+  the CLI, web pages and alerts. `causes` groups escalated calls, and `resolutions` says who closed one.
+- Diagnostics: `rejections` finds misconfigured senders, and `repeated_undos` undos that ran twice. `probe_report` holds
+  the results of testing a tool and its undo.
 """
 
 from epochfence.stories.states import State, state_after, state_of_record
