@@ -19,7 +19,7 @@ import queue
 import selectors
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Required, Self, TypedDict, TypeVar, Unpack
@@ -39,7 +39,7 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.clients.tool_errors.declaration import NoEffectOption
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.system.event_loops import find_running_loop, wait_for_coroutine
+from epochfence.system.event_loops import LoopThread, find_running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, start_spare_threads
 
@@ -121,22 +121,17 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """
     _require_real_threads()
     start_spare_threads()
-    loop = asyncio.new_event_loop()
+    thread = LoopThread("epochfence-clients")
+    loop = thread.loop
     loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
     owner_loop = OwnerLoop(loop)
-    stop_requested = threading.Event()
-    thread = threading.Thread(target=_run_until, args=(stop_requested, loop), name="epochfence-clients", daemon=True)
-    thread.start()
     try:
         yield loop
     finally:
         if owner_loop.is_current_process:
             # Cancelling the remaining tasks unblocks any threads that are waiting for them.
-            asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), loop).result()
-            stop_requested.set()
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            loop.close()
+            thread.run(_cancel_other_tasks())
+            thread.close()
 
 
 def _require_real_threads() -> None:
@@ -147,13 +142,6 @@ def _require_real_threads() -> None:
                 f"{name} has patched this program, and a fence or a blocking client needs real threads: run the "
                 "program without the patches, for example in a worker with threads or processes"
             )
-
-
-def _run_until(stop_requested: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
-    """Keep restarting the loop, because a tool that calls sys.exit() breaks out of `run_forever`."""
-    while not stop_requested.is_set():
-        with suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
 
 
 async def _cancel_other_tasks() -> None:

@@ -6,7 +6,6 @@ caller's thread, during `send`, `poll` and `flush`.
 
 import asyncio
 import queue
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -17,6 +16,7 @@ from epochfence.clients.connections.interface import Acknowledged, Appended
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
+from epochfence.system.event_loops import LoopThread
 
 _MAX_IN_FLIGHT = 5_000
 _POLL_TIMEOUT_S = 0.1
@@ -41,10 +41,9 @@ class FileSender:
         self._completed: queue.SimpleQueue[_CompletedAppend] = queue.SimpleQueue()
         self.in_flight = 0
         """The number of events that are neither acknowledged nor failed."""
-        self._loop = asyncio.new_event_loop()
-        threading.Thread(target=self._loop.run_forever, name="epochfence-sender", daemon=True).start()
+        self._thread = LoopThread("epochfence-sender")  # never closed: it ends with the program
         self._connection = FileConnection(settings, path)
-        asyncio.run_coroutine_threadsafe(self._connection.__aenter__(), self._loop).result()
+        self._thread.run(self._connection.__aenter__())
 
     def send(self, request_id: int, event: Event) -> None:
         """Send an event, blocking while 5,000 are in flight. `request_id` is passed back to the callback."""
@@ -53,7 +52,7 @@ class FileSender:
         while self.in_flight >= _MAX_IN_FLIGHT:
             self.poll(_POLL_TIMEOUT_S)
         self.in_flight += 1
-        future = asyncio.run_coroutine_threadsafe(self._connection.append(event), self._loop)
+        future = asyncio.run_coroutine_threadsafe(self._connection.append(event), self._thread.loop)
         future.add_done_callback(lambda done: self._completed.put((request_id, done)))
         self.poll(0)
 
