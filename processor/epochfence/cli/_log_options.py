@@ -25,7 +25,8 @@ from epochfence.log.file.paths import is_file_address
 from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
-from epochfence.stories.sentences import matches_tool_name, shell_quote
+from epochfence.stories.commands import shell_quote
+from epochfence.stories.sentences import matches_tool_name
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")

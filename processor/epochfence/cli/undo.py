@@ -31,7 +31,7 @@ from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.sentences import format_command
+from epochfence.stories.commands import format_command
 from epochfence.text.printable import printable
 
 _RESPONSE_TIMEOUT_MS = 30_000

@@ -43,7 +43,7 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
-from epochfence.stories.sentences import format_command
+from epochfence.stories.commands import format_command
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import callback_threads, run_in_thread

@@ -31,9 +31,7 @@ def decode_body(body: bytes | None) -> Any:
 
 
 def format_body(value: Any, indent: int | None = None) -> str:
-    if isinstance(value, str):
-        return value
-    return json.dumps(value, ensure_ascii=False, indent=indent)
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, indent=indent)
 
 
 def get_call_arguments(view: CallView) -> Any:
@@ -67,6 +65,6 @@ def get_call_result(view: CallView) -> Any:
     if not is_proxied(view):
         return value.get("returned", value)
     match value:
-        case {"structuredContent": dict(answer)} | {"content": [{"type": "text", "text": str(answer)}]}:
-            return answer
+        case {"structuredContent": dict(result)} | {"content": [{"type": "text", "text": str(result)}]}:
+            return result
     return value

@@ -22,27 +22,16 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     if view.state is not State.NEEDS_A_PERSON:
         return []
     call_id = view.undo_call_id or view.call_id
-    log_options = view.log_options
+
+    def suggest(when: str, subcommand: str, *options: str) -> SuggestedCommand:
+        return SuggestedCommand(when, format_command(subcommand, call_id, *options, view.log_options))
+
     if view.is_only_flagged:
-        return [
-            SuggestedCommand(
-                "Undo it by hand; its key is in the timeline", format_command("audit timeline", call_id, log_options)
-            )
-        ]
-    suggestions = []
-    if view.can_be_undone:
-        suggestions.append(
-            SuggestedCommand("When the undo can work again", format_command("resolve", call_id, log_options))
-        )
-    suggestions.append(
-        SuggestedCommand(
-            "If there is no effect, or you have undone it", format_command("resolve", call_id, "--done", log_options)
-        )
-    )
-    suggestions.append(
-        SuggestedCommand("If the effect stays", format_command("resolve", call_id, "--keep --note 'WHY'", log_options))
-    )
-    return suggestions
+        return [suggest("Undo it by hand; its key is in the timeline", "audit timeline")]
+    retry = suggest("When the undo can work again", "resolve")
+    mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")
+    keep = suggest("If the effect stays", "resolve", "--keep --note 'WHY'")
+    return [retry, mark_undone, keep] if view.can_be_undone else [mark_undone, keep]
 
 
 def first_command(view: CallView) -> str | None:
@@ -62,16 +51,12 @@ def format_command(subcommand: str, argument: str, *options: str) -> str:
 
 def format_tool_option(tool: str) -> str:
     """Format `--tool`, using `=` if the name starts with a hyphen."""
-    if tool.startswith("-"):
-        return shell_quote(f"--tool={tool}")
-    return f"--tool {shell_quote(tool)}"
+    return shell_quote(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_quote(tool)}"
 
 
 def shell_quote(text: str) -> str:
     """Quote a shell argument, using bash's `$'...'` escapes for control characters."""
-    if text.isprintable():
-        return shlex.quote(text)
-    return f"$'{''.join(map(_escape, text))}'"
+    return shlex.quote(text) if text.isprintable() else f"$'{''.join(map(_escape, text))}'"
 
 
 def _escape(character: str) -> str:

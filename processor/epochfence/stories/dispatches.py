@@ -14,9 +14,7 @@ _FINAL_VERDICTS = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 def get_runnable_dispatch(decision: Decision) -> Dispatch | None:
     """Return the dispatch to run, if any. An epoch opened only to close the call by hand has nothing to run."""
-    if decision.dispatch is None or opens_operator_epoch(decision):
-        return None
-    return decision.dispatch
+    return None if decision.dispatch is None or opens_operator_epoch(decision) else decision.dispatch
 
 
 def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, int]) -> bool:

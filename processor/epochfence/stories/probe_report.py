@@ -157,12 +157,7 @@ class ProbeReport(str):
 
 def _wrap_with_label(label: str, text: str) -> str:
     line = printable(" ".join(text.splitlines()))
-    indent = " " * len(label)
-    return textwrap.fill(
-        line,
-        _LINE_WIDTH,
-        initial_indent=label,
-        subsequent_indent=indent,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+    wrapper = textwrap.TextWrapper(_LINE_WIDTH, break_long_words=False, break_on_hyphens=False)
+    wrapper.initial_indent = label
+    wrapper.subsequent_indent = " " * len(label)
+    return wrapper.fill(line)

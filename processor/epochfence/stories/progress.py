@@ -95,8 +95,6 @@ def is_cancellation(decision: Decision) -> bool:
     if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
         return False
     if decision.cause is Cause.OPERATOR:
-        return parse_event_reason(decision.input.event_id).code not in (
-            ReasonCode.LATE_RESULT,
-            ReasonCode.OPERATOR_EPOCH,
-        )
+        code = parse_event_reason(decision.input.event_id).code
+        return code not in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)
     return decision.cause is Cause.CANCELLED

@@ -12,21 +12,13 @@ transaction or rollback, which only groups other calls.
 import re
 from collections.abc import Mapping
 
+from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.relations import (
-    RESERVED_LABELS,
-    ROLLBACK,
-    TRACE_ID,
-    TRANSACTION,
-    get_block_kind,
-    is_undo,
-)
+from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION, get_block_kind, is_undo
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import get_call_arguments
 from epochfence.stories.call_view import CallView
-from epochfence.stories.commands import format_command as format_command
-from epochfence.stories.commands import shell_quote as shell_quote
 from epochfence.stories.commands import suggest_commands
 from epochfence.stories.states import State
 from epochfence.text.printable import printable
@@ -64,14 +56,10 @@ _TEXT_BY_ABORT_SOURCE = {
 
 
 def format_rounded_duration(ms: int) -> str:
-    for unit, unit_ms, threshold_ms in (
-        ("days", 86_400_000, 172_800_000),
-        ("h", 3_600_000, 7_200_000),
-        ("min", 60_000, 120_000),
-    ):
-        if ms >= threshold_ms:
+    for unit, unit_ms in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
+        if ms >= 2 * unit_ms:
             return f"{ms / unit_ms:.0f} {unit}"
-    if ms < 950:
+    if ms < 950:  # anything longer rounds to about a second or more
         return f"{max(ms, 0)} ms"
     return f"{round(ms / 1000, 1):g} s"
 
@@ -107,7 +95,8 @@ def format_call_summary(view: CallView) -> str:
     """Return the full summary, which may include an argument that identifies the call's subject."""
     arguments = get_call_arguments(view)
     if get_block_kind(view.call_id, view.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
-        return f"{_format_tool_name(view)} {printable(str(arguments['name'])[:_MAX_NAME_LENGTH])} {_describe_history(view)}"
+        name = printable(str(arguments["name"])[:_MAX_NAME_LENGTH])
+        return f"{_format_tool_name(view)} {name} {_describe_history(view)}"
     if subject := find_subject(view):
         return f"{_format_tool_name(view)} for {subject} {_describe_history(view)}"
     return format_cause(view)
@@ -120,9 +109,7 @@ def format_cause(view: CallView) -> str:
 
 def format_alert(view: CallView) -> str:
     """Return a one-line alert with suggested commands and no arguments."""
-    location = ""
-    if view.conversation is not None:
-        location = f" in conversation {printable(view.conversation)}"
+    location = "" if view.conversation is None else f" in conversation {printable(view.conversation)}"
     steps = "".join(f" {step.when}: `{step.command}`." for step in suggest_commands(view))
     return f"{view.state.capitalize()}: call {printable(view.call_id)}{location}. {format_cause(view)}{steps}"
 
@@ -173,9 +160,7 @@ def _summarize_undo_problem(view: CallView) -> str:
     if view.refusal and view.state.is_open:
         return f"the undo was refused: {_CALL_IN_BRACKETS.sub('', view.refusal)}"
     if view.undo_failures and view.state.is_open:
-        if view.undo_error:
-            return f"the undo fails: {view.undo_error}"
-        return "the undo fails"
+        return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
         if view.is_reported and view.tool_outcome is Outcome.SUCCESS:
             return "an effect came after the undo"
@@ -189,19 +174,18 @@ def _summarize_undo_problem(view: CallView) -> str:
 
 def find_subject(view: CallView) -> str:
     """Return what the call is about, such as `order 4711`, from a user label or else an id-like argument."""
-    pairs: list[tuple[str, object]] = [pair for pair in view.labels.items() if pair[0] not in RESERVED_LABELS]
-    if not pairs and isinstance(arguments := get_call_arguments(view), dict):
-        pairs = [pair for pair in arguments.items() if _IDENTIFIER_NAME.fullmatch(pair[0])]
-    pairs.sort(key=lambda pair: _IDENTIFIER_NAME.fullmatch(pair[0]) is None)
-    texts = (f"{name} {value}" for name, value in pairs if type(value) in (str, int))
+    values = {name: value for name, value in view.labels.items() if name not in relations.RESERVED_LABELS}
+    if not values and isinstance(arguments := get_call_arguments(view), dict):
+        values = {name: value for name, value in arguments.items() if _IDENTIFIER_NAME.fullmatch(name)}
+    identifiers_first = sorted(values, key=lambda name: _IDENTIFIER_NAME.fullmatch(name) is None)
+    texts = (f"{name} {values[name]}" for name in identifiers_first if type(values[name]) in (str, int))
     return printable(next((text for text in texts if len(text) <= _MAX_SUBJECT_LENGTH), ""))
 
 
 def format_labels(view: CallView) -> str:
     """Format the user's labels and the trace id as `name=value` pairs."""
-    return " ".join(
-        f"{name}={value}" for name, value in view.labels.items() if name not in RESERVED_LABELS - {TRACE_ID}
-    )
+    hidden = relations.RESERVED_LABELS - {relations.TRACE_ID}
+    return " ".join(f"{name}={value}" for name, value in view.labels.items() if name not in hidden)
 
 
 def _format_tool_name(view: CallView) -> str:
@@ -210,19 +194,14 @@ def _format_tool_name(view: CallView) -> str:
 
 def _describe_history(view: CallView) -> str:
     """Return everything in the summary after its grammatical subject."""
-    return " ".join(
-        filter(
-            None, (_describe_tool(view), _describe_undo(view), _describe_effect(view), _describe_related_calls(view))
-        )
-    )
+    parts = (_describe_tool(view), _describe_undo(view), _describe_effect(view), _describe_related_calls(view))
+    return " ".join(filter(None, parts))
 
 
 def _end_sentence(text: str, detail: str | None = None) -> str:
     """Append the optional detail, and a period unless the text already ends a sentence."""
     sentence = f"{text}: {detail}" if detail else text
-    if sentence.endswith((".", "!", "?", "…")):
-        return sentence
-    return f"{sentence}."
+    return sentence if sentence.endswith((".", "!", "?", "…")) else f"{sentence}."
 
 
 def _format_elapsed(view: CallView, at_ms: int | None) -> str:
@@ -275,9 +254,7 @@ def _describe_abort(view: CallView) -> str:
 def _describe_late_result(view: CallView) -> str:
     """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
     if view.answered_at_ms is None:
-        if view.opened_at_ms is None or not view.has_tool:
-            return ""
-        return " and has not answered"
+        return "" if view.opened_at_ms is None or not view.has_tool else " and has not answered"
     delay = ""
     if view.given_up_at_ms is not None:
         delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
@@ -346,22 +323,16 @@ def _describe_inferred_effect(view: CallView) -> str:
         return "No effect was found."
     if view.state is State.UNDONE:
         is_sure = view.is_answered or view.opened_at_ms is None
-        if is_sure:
-            return "It is undone."
-        return f"It is undone, but {_describe_missing_result(view)}."
+        return "It is undone." if is_sure else f"It is undone, but {_describe_missing_result(view)}."
     if view.state is State.BEING_UNDONE:
-        if view.has_undo:
-            return "It is being undone."
-        return "An effect may stand, and the tool has no undo."
+        return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
     if view.state is not State.NEEDS_A_PERSON:
         return ""
     has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)
     if not has_succeeded or view.is_reported:
         return "An effect may stand."
     # An undo may have done its work before it failed, or without reporting a result.
-    if view.has_undo:
-        return "The effect stands, as far as the log knows."
-    return "The effect stands."
+    return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."
 
 
 def _describe_missing_result(view: CallView) -> str:
@@ -384,17 +355,9 @@ def format_state_counts(count_by_state: Mapping[State, int]) -> str:
     """Format counts such as `5 calls: 4 done, 1 needs a person`."""
     total = sum(count_by_state.values())
     calls = "1 call" if total == 1 else f"{total:,} calls"
-    parts = [
-        f"{count_by_state[state]:,} {_pluralize(state, count_by_state[state])}"
-        for state in State
-        if count_by_state.get(state)
-    ]
-    if parts:
-        return f"{calls}: {', '.join(parts)}"
-    return calls
+    parts = [f"{count:,} {_pluralize(state, count)}" for state in State if (count := count_by_state.get(state))]
+    return f"{calls}: {', '.join(parts)}" if parts else calls
 
 
 def _pluralize(state: State, count: int) -> str:
-    if state is State.NEEDS_A_PERSON and count != 1:
-        return "need a person"
-    return state
+    return "need a person" if state is State.NEEDS_A_PERSON and count != 1 else state

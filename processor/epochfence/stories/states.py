@@ -73,12 +73,8 @@ def state_after(decision: Decision) -> State | None:
     if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
         return State.NEEDS_A_PERSON
     if decision.event is EventType.COMPENSATION:
-        if keeps_effect(decision):
-            return State.KEPT
-        return State.UNDONE
-    if decision.committed_outcome is Outcome.SUCCESS:
-        return State.DONE
-    return State.FAILED
+        return State.KEPT if keeps_effect(decision) else State.UNDONE
+    return State.DONE if decision.committed_outcome is Outcome.SUCCESS else State.FAILED
 
 
 def state_of_record(record: CallRecord) -> State:
@@ -96,9 +92,7 @@ def state_of_record(record: CallRecord) -> State:
         return State.NEEDS_A_PERSON
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED
-    if was_kept(record):
-        return State.KEPT
-    return State.UNDONE
+    return State.KEPT if was_kept(record) else State.UNDONE
 
 
 def is_cleaning_up(record: CallRecord) -> bool:

@@ -3,6 +3,9 @@
 A separate process, the processor, writes the file and is started on demand. The client sends it events over a Unix
 socket. The processor acknowledges or rejects each one by request id, and pushes every committed decision. Older records
 are read directly from the file.
+
+For example, `append` sends a ToolCall as request 7, and the processor stores it but dies before acknowledging it. The
+connection starts a new processor, finds the event in the file, and completes request 7 without sending it again.
 """
 
 import asyncio
@@ -42,7 +45,7 @@ from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
-Returned = TypeVar("Returned")
+Value = TypeVar("Value")
 
 _CLOSE_TIMEOUT_S = 10.0
 """Time to wait for acknowledgements when the connection closes."""
@@ -181,9 +184,7 @@ class FileConnection(LogConnection):
         self._deferred_decisions: list[DecisionRecord] | None = None
         """Live decisions that arrive while `_catch_up` reads the file. None at other times."""
         self._outgoing: list[bytes] = []
-        self._recent = RecentRecords(
-            lambda record: decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
-        )
+        self._recent = RecentRecords(self._decode)
         self._short_searches = SearchQueue(self._read_file)
         self._long_searches = SearchQueue(self._read_file)
         """A search through a whole partition has its own queue, so that it does not delay the short ones."""
@@ -217,9 +218,8 @@ class FileConnection(LogConnection):
         finally:  # also if this task is cancelled
             self._reconnect_task.cancel()
             self._fail_pings()
-            self._fail_appends(
-                ClusterError("the connection was closed before the event was acknowledged. It may be in the log")
-            )
+            reason = "the connection was closed before the event was acknowledged. It may be in the log"
+            self._fail_appends(ClusterError(reason))
             self._watches.fail(ConnectionClosedError())
             for buffer in self._live_buffers:
                 buffer.wake()
@@ -284,9 +284,8 @@ class FileConnection(LogConnection):
             self._handshake = loop.create_future()
             connection = await run_in_thread(connect_to_processor, self._path, self._options)
             _sockets.add(connection)
-            self._transport, self._socket = await loop.create_unix_connection(
-                partial(_ProcessorSocket, self._handle_message), sock=connection
-            )
+            create_protocol = partial(_ProcessorSocket, self._handle_message)
+            self._transport, self._socket = await loop.create_unix_connection(create_protocol, sock=connection)
             futures: list[asyncio.Future[Any]] = [self._handshake, self._socket.closed]
             done, _ = await asyncio.wait(futures, timeout=_HANDSHAKE_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
             if self._handshake.done():
@@ -397,7 +396,7 @@ class FileConnection(LogConnection):
         committed = None
         if self._watches.is_watched(record.key):
             try:
-                committed = decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
+                committed = self._decode(record)
             except LogError as error:
                 self._watches.fail(error)
         for buffer in self._live_buffers:
@@ -426,9 +425,8 @@ class FileConnection(LogConnection):
         last_written = self._written.get((topic, partition))
         min_offset = self._input_ends[base_topic, partition] if last_written is None else last_written + 1
         future: asyncio.Future[Appended] = self.home.loop.create_future()
-        self._unacknowledged[message.request_id] = _PendingAppend(
-            SentEvent(message, topic, partition, min_offset), future
-        )
+        sent = SentEvent(message, topic, partition, min_offset)
+        self._unacknowledged[message.request_id] = _PendingAppend(sent, future)
         if self._deferred_decisions is None:
             self._send(message)  # otherwise `_catch_up` sends it
         return await future
@@ -457,9 +455,8 @@ class FileConnection(LogConnection):
                 buffer.reset()
                 is_behind = True
                 while is_behind:
-                    records, current_ends = await self._read_file(
-                        partial(file_reading.read_decisions_from, positions, is_first_read=not initial_ends)
-                    )
+                    query = partial(file_reading.read_decisions_from, positions, is_first_read=not initial_ends)
+                    records, current_ends = await self._read_file(query)
                     self._require_open()
                     initial_ends = initial_ends or current_ends
                     yield await self._advance(records, positions, initial_ends)
@@ -484,24 +481,21 @@ class FileConnection(LogConnection):
             self._last_request_id += 1
             pong = self._pings[self._last_request_id] = self.home.loop.create_future()
             self._transport.write(messages.encode_append(EventToAppend(self._last_request_id, messages.PING, b"", b"")))
-            if await pong:
+            if await pong:  # the socket is ordered, so all earlier decisions have arrived
                 return dict(self._positions)
-        partitions = range(self.partition_count)
-        return await self._read_file(
-            lambda log: {partition: log.end_offset("decisions", partition) for partition in partitions}
-        )
+        return await self._read_offsets(lambda log, partition: log.end_offset("decisions", partition))
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
         """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""
-        partitions = range(self.partition_count)
-        return await self._read_file(
-            lambda log: {
-                partition: log.find_offset_by_time("decisions", partition, timestamp_ms) for partition in partitions
-            }
+        return await self._read_offsets(
+            lambda log, partition: log.find_offset_by_time("decisions", partition, timestamp_ms)
         )
 
+    async def _read_offsets(self, find_offset: Callable[[LogFile, int], int]) -> dict[int, int]:
+        partitions = range(self.partition_count)
+        return await self._read_file(lambda log: {partition: find_offset(log, partition) for partition in partitions})
+
     def _require_open(self) -> None:
-        """Raise ConnectionClosedError after a close, and AnotherLogError if the log was replaced."""
         if self._closing:
             raise ConnectionClosedError
         if self._fatal_error is not None:
@@ -517,10 +511,7 @@ class FileConnection(LogConnection):
         return Batch(await map_items(self._decode, records), next_offsets, caught_up)
 
     def _advance_live(self, buffered: list[_LiveDecision], positions: dict[int, int]) -> Batch:
-        """Move `positions` past the decisions that the processor has sent, and return them as a batch.
-
-        Decisions that were already read from the file are left out.
-        """
+        """Like `_advance`, for decisions from the socket. Skip those that were already read from the file."""
         decisions = []
         next_offsets = {}
         for record, decoded in buffered:
@@ -530,8 +521,7 @@ class FileConnection(LogConnection):
         positions |= next_offsets
         return Batch(decisions, next_offsets, caught_up=True)
 
-    async def _read_file(self, query: Callable[[LogFile], Returned]) -> Returned:
-        """Run a function on the file, in a thread."""
+    async def _read_file(self, query: Callable[[LogFile], Value]) -> Value:
         return await run_in_thread(_with_open_file, self._path, self.prefix, query)
 
     async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
@@ -569,16 +559,15 @@ class FileConnection(LogConnection):
     async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
         read = partial(file_reading.read_records_near, anchor, lookback)
         records = await self._short_searches.submit((anchor.partition, "decisions", anchor.offset), read)
-        return [decode_committed(self._topic_metadata.decisions_topic, record, self._decoder) for record in records]
+        return [self._decode(record) for record in records]
 
     async def _fetch_checkpoint(self) -> Checkpoint | None:
         return await self._read_file(partial(file_reading.read_newest_checkpoint, self._decoder))
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """Read the calls that match the predicate `wanted` from the epoch table."""
-        return await self._read_file(
-            lambda log: list(filter(wanted, file_reading.read_call_records(self._decoder, log)))
-        )
+        read_records = partial(file_reading.read_call_records, self._decoder)
+        return await self._read_file(lambda log: list(filter(wanted, read_records(log))))
 
 
 def encode_record(event: Event, prefix: str) -> tuple[bytes, bytes]:
@@ -592,7 +581,7 @@ def encode_record(event: Event, prefix: str) -> tuple[bytes, bytes]:
     return key, value
 
 
-def _with_open_file(path: Path, prefix: str, query: Callable[[LogFile], Returned]) -> Returned:
+def _with_open_file(path: Path, prefix: str, query: Callable[[LogFile], Value]) -> Value:
     """Run `query` on the log file, adding the path to any SQLite error."""
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, translate_file_errors(path):

@@ -56,13 +56,12 @@ def read_catch_up_state(
     ends = {partition: log.end_offset("decisions", partition) for partition in partitions}
     missed = []
     for partition, start in positions.items():
-        new_records = (
-            DecisionRecord(partition, *row) for row in log.read_rows("decisions", partition, start, ends[partition])
-        )
-        missed += [record for record in new_records if is_watched(record.key)]
+        rows = log.read_rows("decisions", partition, start, ends[partition])
+        records = (DecisionRecord(partition, *row) for row in rows)
+        missed += [record for record in records if is_watched(record.key)]
     offset_by_request_id = {}
-    for message, topic, input_partition, start in unacknowledged:
-        offset = log.find_offset(topic.removeprefix(log.prefix), input_partition, start, message.key, message.value)
+    for message, topic, partition, min_offset in unacknowledged:
+        offset = log.find_offset(topic.removeprefix(log.prefix), partition, min_offset, message.key, message.value)
         if offset is not None:
             offset_by_request_id[message.request_id] = offset
     input_ends = {
@@ -85,8 +84,8 @@ def read_decisions_from(
     for partition, start in positions.items():
         if start > ends[partition]:
             raise LogError(
-                f"{log.topic_metadata.decisions_topic}[{partition}] ends at offset {ends[partition]}, before {start}, where the "
-                "reading was to go on: the log is an older copy, or another one"
+                f"{log.topic_metadata.decisions_topic}[{partition}] ends at offset {ends[partition]}, "
+                f"before {start}, where the reading was to go on: the log is an older copy, or another one"
             )
         if is_first_read and start < (first_offset := log.start_offset("decisions", partition)):
             records += (DecisionRecord(partition, *row) for row in log.read_retained_decisions(partition, start))
@@ -110,8 +109,8 @@ def _read_contiguous(log: LogFile, partition: int, start: int, end: int) -> list
         expected_offset += 1
     if expected_offset < end:
         raise LogError(
-            f"{log.topic_metadata.decisions_topic}[{partition}] has no decision at offset {expected_offset}, and has later ones: "
-            "another program has deleted it. Restore the log from a copy"
+            f"{log.topic_metadata.decisions_topic}[{partition}] has no decision at offset {expected_offset}, "
+            "and has later ones: another program has deleted it. Restore the log from a copy"
         )
     return records
 
@@ -132,10 +131,8 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
             continue
         keys = {key for _, _, key, _ in log.read_unfinished(partition)} - {CHECKPOINT_KEY}
         if keys:
-            records += (
-                DecisionRecord(partition, *row)
-                for row in log.read_by_keys("decisions", partition, start, tail_start, keys, fail_if_archived=False)
-            )
+            rows = log.read_by_keys("decisions", partition, start, tail_start, keys, fail_if_archived=False)
+            records += (DecisionRecord(partition, *row) for row in rows)
         next_offsets[partition] = tail_start
     if records:
         # Clients must act only on durable decisions.
@@ -181,9 +178,8 @@ def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint |
     """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
     for partition in range(log.topic_metadata.partition_count):
-        checkpoints += [
-            decoder.decode_checkpoint(row[1]) for row in log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
-        ]
+        rows = log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
+        checkpoints += [decoder.decode_checkpoint(row[1]) for row in rows]
     return max(checkpoints, key=lambda checkpoint: checkpoint.stream_time_ms, default=None)
 
 

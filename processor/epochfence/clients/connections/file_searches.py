@@ -14,13 +14,13 @@ from typing import Any, NamedTuple, TypeVar
 
 from epochfence.log.file.database import LogFile, translate_file_errors
 
-Found = TypeVar("Found")
+Value = TypeVar("Value")
 
 _BATCH_SIZE = 64
 
 
 class _PendingSearch(NamedTuple):
-    place: tuple[int, str, int]
+    position: tuple[int, str, int]
     query: Callable[[LogFile], Any]
     future: "asyncio.Future[Any]"
 
@@ -33,14 +33,14 @@ class SearchQueue:
         self._pending: deque[_PendingSearch] = deque()
         self._worker: asyncio.Task[None] | None = None
 
-    async def submit(self, position: tuple[int, str, int], query: Callable[[LogFile], Found]) -> Found:
+    async def submit(self, position: tuple[int, str, int], query: Callable[[LogFile], Value]) -> Value:
         """Queue `query` and return its result. If cancelled while queued, it never runs.
 
         `position` is (partition, topic, offset). Batches are sorted by it, so that each stored block of records is
         unpacked only once.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[Found] = loop.create_future()
+        future: asyncio.Future[Value] = loop.create_future()
         self._pending.append(_PendingSearch(position, query, future))
         if self._worker is None or self._worker.done():
             self._worker = loop.create_task(self._drain())
@@ -49,7 +49,7 @@ class SearchQueue:
     async def _drain(self) -> None:
         while self._pending:
             batch = [self._pending.popleft() for _ in range(min(_BATCH_SIZE, len(self._pending)))]
-            batch = sorted((search for search in batch if not search.future.done()), key=attrgetter("place"))
+            batch = sorted((search for search in batch if not search.future.done()), key=attrgetter("position"))
             if not batch:
                 continue
             try:

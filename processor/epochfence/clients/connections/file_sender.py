@@ -20,7 +20,6 @@ from epochfence.system.event_loops import LoopThread
 
 _MAX_IN_FLIGHT = 5_000
 _POLL_TIMEOUT_S = 0.1
-_CompletedAppend = tuple[int, "Future[Appended]"]
 
 
 class FileSender:
@@ -38,7 +37,7 @@ class FileSender:
     ) -> None:
         self._on_acknowledged = on_acknowledged
         self._on_failed = on_failed
-        self._completed: queue.SimpleQueue[_CompletedAppend] = queue.SimpleQueue()
+        self._completed: queue.SimpleQueue[tuple[int, Future[Appended]]] = queue.SimpleQueue()
         self.in_flight = 0
         """The number of events that are neither acknowledged nor failed."""
         self._thread = LoopThread("epochfence-sender")  # never closed: it ends with the program

@@ -323,6 +323,5 @@ class LogConnection(LogReader, ABC):
         """Read a checkpoint with the processor's current settings, or None if there are no decisions yet."""
 
 
-# ---- backward-compatible aliases -------------------------------------------------------------------------------------
-
+# Backward-compatible aliases.
 KnowsArchive = KnowsRetention = ListsCalls = LooksBack = ReadsNearby = SkipsFinishedCalls = LogReader

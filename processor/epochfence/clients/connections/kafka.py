@@ -35,11 +35,7 @@ from epochfence.log.kafka.archive_location import fetch_archive_directory
 from epochfence.log.kafka.async_reader import AsyncCommittedReader
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
-from epochfence.log.kafka.options import (
-    group_reader_config,
-    low_latency_sender_config,
-    reader_config,
-)
+from epochfence.log.kafka.options import group_reader_config, low_latency_sender_config, reader_config
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.kafka.producer import EventProducer
 from epochfence.log.kafka.reader import FetchedBatch, KafkaHistory
@@ -63,7 +59,7 @@ from epochfence.wire.codec import OutputDecoder, get_frame
 
 log = Logger()
 
-Returned = TypeVar("Returned")
+Value = TypeVar("Value")
 
 _POLL_TIMEOUT_S = 0.1
 _POLL_SLICE_S = 1.0
@@ -99,7 +95,7 @@ class KafkaConnection(LogConnection):
             config = reader_config(settings, bootstrap)
             self._topic_metadata = fetch_topic_metadata(self._admin, config, settings.topic_prefix, reject_copy=True)
             self._inputs = InputTopics(settings, bootstrap, self._admin, self._topic_metadata.partition_count)
-            decisions_topic = self._topic_metadata.decisions_topic
+            decisions_topic = self._topic = self._topic_metadata.decisions_topic
             missing = find_missing_acls(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
             if Acl(TOPIC, decisions_topic, "READ") in missing:
                 raise missing_acl_error(f"read {decisions_topic}", f"READ on the topic {decisions_topic}")
@@ -115,7 +111,7 @@ class KafkaConnection(LogConnection):
         self._producer = EventProducer(low_latency_sender_config(settings, bootstrap))
         decoder = OutputDecoder(self._schema_lookup)
         self._decoder = decoder
-        self._seal_filter = SealFilter(self._topic_metadata.decisions_topic, self._decoder)
+        self._seal_filter = SealFilter(self._topic, self._decoder)
         # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
         self._recent = RecentRecords(lambda record: decode_committed(decisions_topic, record, decoder))
         self._initial_positions = dict(self._positions)
@@ -129,7 +125,7 @@ class KafkaConnection(LogConnection):
         self._producer_thread = ThreadPool(1, "epochfence-producer")
         # A dedicated thread keeps a backlog of lookups from exhausting the shared pool.
         self._lookup_thread = ThreadPool(1, "epochfence-lookup")
-        self._barrier_thread = ThreadPool(1, "epochfence-barrier")
+        self._barrier_thread = ThreadPool(1, "epochfence-barrier")  # `committed_ends` must not queue behind lookups
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._fatal_error: Exception | None = None
@@ -175,10 +171,10 @@ class KafkaConnection(LogConnection):
         self._point_lookup.close()
         close_admin(self._admin)
 
-    async def _run_in_lookup_thread(self, query: Callable[..., Returned], *args: Any) -> Returned:
-        """Run a blocking query. Queued queries fail on close, so closing waits only for the running one."""
+    async def _run_query(self, query: Callable[..., Value], *args: Any) -> Value:
+        """Run a blocking query in the lookup thread. Closing waits for the running one and fails the queued ones."""
 
-        def run_if_open() -> Returned:
+        def run_if_open() -> Value:
             self._require_open()
             return query(*args)
 
@@ -205,9 +201,8 @@ class KafkaConnection(LogConnection):
         def on_delivery(error: KafkaError | None, message: Message | None) -> None:
             if error is not None:
                 self._loop.call_soon_threadsafe(self._undecided_since_s.pop, outgoing.partition, None)
-                self._loop.call_soon_threadsafe(
-                    _fail_if_pending, ack_future, self._inputs.translate_delivery_error(outgoing, error)
-                )
+                failure = self._inputs.translate_delivery_error(outgoing, error)
+                self._loop.call_soon_threadsafe(_fail_if_pending, ack_future, failure)
             else:
                 offset = None if message is None else message.offset()
                 assert offset is not None
@@ -236,7 +231,7 @@ class KafkaConnection(LogConnection):
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """Raise AccessError unless this connection may write events of type `kind`. Success is cached for 2 s."""
         if not self._inputs.is_write_verified(kind, _ACL_CACHE_TTL_S):
-            await self._run_in_lookup_thread(self._require_write_access, kind)
+            await self._run_query(self._require_write_access, kind)
 
     def _require_write_access(self, event_type: type[Event]) -> None:
         # A planner's ACLs are checked on its first call instead of at startup.
@@ -246,7 +241,7 @@ class KafkaConnection(LogConnection):
 
     async def check_rights(self, role: Role) -> None:
         """Log the role's missing topic ACLs, once. Raises AccessError if the "agent" role is missing a WRITE ACL."""
-        await self._run_in_lookup_thread(self._check_acls, role)
+        await self._run_query(self._check_acls, role)
 
     def _check_acls(self, role: Role) -> None:
         if role in self._checked_roles:
@@ -255,19 +250,18 @@ class KafkaConnection(LogConnection):
         missing = find_missing_acls(self._admin, role, prefix, (TOPIC,))
         # Without write access, an agent would run tools that it can neither abort nor undo.
         if role == "agent":
-            raise_for_missing_acls(role, [right for right in missing if right.operation == "WRITE"])
+            raise_for_missing_acls(role, [acl for acl in missing if acl.operation == "WRITE"])
         self._checked_roles.add(role)
         # A planner needs this ACL only to run tools itself, and `Planner.run` checks it then.
         results_acl = Acl(TOPIC, topic_name(prefix, "results"), "WRITE")
-        self._warn_missing_acls(role, [right for right in missing if right != results_acl])
+        self._warn_missing_acls(role, [acl for acl in missing if acl != results_acl])
 
     def _warn_missing_acls(self, role: Role, missing: list[Acl]) -> None:
         """Log each missing ACL once."""
-        if unreported := [right for right in missing if right not in self._reported_acls]:
+        if unreported := [acl for acl in missing if acl not in self._reported_acls]:
             self._reported_acls.update(unreported)
-            log.warning(
-                "a right is missing, and work that needs it will fail", why=format_missing_acls(role, unreported)
-            )
+            reason = format_missing_acls(role, unreported)
+            log.warning("a right is missing, and work that needs it will fail", why=reason)
 
     def _acknowledge(self, ack_future: "asyncio.Future[Appended]", position: Appended) -> None:
         # A partition's acknowledgements arrive in order, so this offset never decreases.
@@ -365,15 +359,14 @@ class KafkaConnection(LogConnection):
         `positions` is updated in place, so that a retry can resume from it.
         """
         config = reader_config(self._settings, self._bootstrap)
-        topic = self._topic_metadata.decisions_topic
-        async with _closing(AsyncCommittedReader(config, topic, positions)) as consumer:
+        async with _closing(AsyncCommittedReader(config, self._topic, positions)) as consumer:
             while not self._closing:
                 fetched = await consumer.fetch()
                 for record in fetched.records:
                     for sealed in self._seal_filter.add(record):
                         self._recent.append(sealed)
                         if self._watches.is_watched(sealed.key):
-                            self._watches.deliver(sealed.key, decode_committed(topic, sealed, self._decoder))
+                            self._watches.deliver(sealed.key, decode_committed(self._topic, sealed, self._decoder))
                     positions[record.partition] = record.offset + 1
                     self._undecided_since_s.pop(record.partition, None)
                 positions |= fetched.next_offsets
@@ -393,27 +386,20 @@ class KafkaConnection(LogConnection):
         first_offsets, end_offsets = await run_in_thread(self._read_bounds)
         positions = {partition: start.get(partition, offset) for partition, offset in first_offsets.items()}
         lagging = {partition for partition, offset in positions.items() if offset < end_offsets[partition]}
-        topic = self._topic_metadata.decisions_topic
         decoder = OutputDecoder(self._schema_lookup)
-        decode = partial(decode_committed, topic, decoder=decoder)
-        seal_filter = SealFilter(topic, decoder, positions)
+        decode = partial(decode_committed, self._topic, decoder=decoder)
+        seal_filter = SealFilter(self._topic, decoder, positions)
         # A position in a deleted range is not moved forward, so that the fetch reports the missing decisions.
         read_from = {
             partition: get_lookback_offset(offset, first_offsets[partition]) for partition, offset in positions.items()
         }
-        async with aclosing(
-            self._stream_fetches(read_from, lambda: seal_filter.select_partitions_to_pause(positions))
-        ) as fetches:
+        fetches = self._stream_fetches(read_from, lambda: seal_filter.select_partitions_to_pause(positions))
+        async with aclosing(fetches):
             async for fetched in fetches:
                 self._require_open()
-                sealed = (
-                    await _filter_sealed_in_chunks(seal_filter, fetched) if lagging else seal_filter.add_batch(fetched)
-                )
-                lagging -= {
-                    partition
-                    for partition, offset in sealed.delivered_offsets.items()
-                    if offset >= end_offsets[partition]
-                }
+                sealed = await _filter_in_chunks(seal_filter, fetched) if lagging else seal_filter.add_batch(fetched)
+                delivered = sealed.delivered_offsets
+                lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
                 decisions = await map_items(decode, _filter_by_tool(sealed.records, tool_prefix))
                 yield _build_batch(decisions, sealed, caught_up=not lagging)
 
@@ -428,9 +414,7 @@ class KafkaConnection(LogConnection):
         try:
             while True:
                 self._require_open()
-                async with _closing(
-                    AsyncCommittedReader(config, self._topic_metadata.decisions_topic, start | positions)
-                ) as consumer:
+                async with _closing(AsyncCommittedReader(config, self._topic, start | positions)) as consumer:
                     while not feed.can_resume_from(positions):
                         if feed.is_detached and self._is_following:
                             feed.attach(self._positions)
@@ -457,9 +441,7 @@ class KafkaConnection(LogConnection):
             position = start.get(partition, 0)
             if self._positions[partition] - position <= _SNAPSHOT_MIN_LAG:
                 continue
-            work = await self._run_in_lookup_thread(
-                self._point_lookup.fetch_open_work, partition, position, tool_prefix
-            )
+            work = await self._run_query(self._point_lookup.fetch_open_work, partition, position, tool_prefix)
             if work is not None:
                 decisions += work.decisions
                 next_offsets[partition] = work.read_from
@@ -477,20 +459,16 @@ class KafkaConnection(LogConnection):
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
         """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""
         config = reader_config(self._settings, self._bootstrap)
-        topic = self._topic_metadata.decisions_topic
-        histories = {
-            partition: KafkaHistory(partition, self._admin, config) for partition in range(self.partition_count)
-        }
-        return {
-            partition: await self._run_in_lookup_thread(history.find_offset_by_time, topic, timestamp_ms)
-            for partition, history in histories.items()
-        }
+        offsets = {}
+        for partition in range(self.partition_count):
+            history = KafkaHistory(partition, self._admin, config)
+            offsets[partition] = await self._run_query(history.find_offset_by_time, self._topic, timestamp_ms)
+        return offsets
 
     async def archived_to(self) -> Mapping[int, int]:
         """Fetch each partition's first offset in `decisions`, or an empty mapping if the log has no archive."""
-        archive_dir = await run_in_thread(
-            fetch_archive_directory, self._admin, reader_config(self._settings, self._bootstrap), self._topic_metadata
-        )
+        config = reader_config(self._settings, self._bootstrap)
+        archive_dir = await run_in_thread(fetch_archive_directory, self._admin, config, self._topic_metadata)
         if archive_dir is None:
             return {}
         first_offsets, _ = await run_in_thread(self._read_bounds)
@@ -499,9 +477,7 @@ class KafkaConnection(LogConnection):
     def share(self, group: str, positions_of: OffsetLoader) -> KafkaGroupReader:
         """Read decisions as a member of the group `<prefix>view.<group>`. The caller closes it."""
         config = group_reader_config(self._settings, self._bootstrap, group)
-        return KafkaGroupReader(
-            config, self._topic_metadata.decisions_topic, positions_of, OutputDecoder(self._schema_lookup)
-        )
+        return KafkaGroupReader(config, self._topic, positions_of, OutputDecoder(self._schema_lookup))
 
     def _read_bounds(self) -> tuple[dict[int, int], dict[int, int]]:
         """Return the first offsets and high watermarks. Open transactions below a watermark may still commit."""
@@ -509,20 +485,19 @@ class KafkaConnection(LogConnection):
         end_offsets = {}
         for partition in range(self.partition_count):
             history = KafkaHistory(partition, self._admin, {})
-            first_offsets[partition], end_offsets[partition] = history.bounds(self._topic_metadata.decisions_topic)
+            first_offsets[partition], end_offsets[partition] = history.bounds(self._topic)
         return first_offsets, end_offsets
 
     def _read_last_stable_offsets(self) -> dict[int, int]:
-        topic = self._topic_metadata.decisions_topic
+        topic = self._topic
         offset_specs = {TopicPartition(topic, partition): _LATEST for partition in range(self.partition_count)}
         ends = list_offsets(f"ask for the offsets of {topic}", self._admin, offset_specs, IsolationLevel.READ_COMMITTED)
         return {topic_partition.partition: offset for topic_partition, offset in ends.items()}
 
-    async def _search_cache(self, partition: int, search: Callable[[], Returned | None]) -> Returned | None:
+    async def _search_cache(self, partition: int, search: Callable[[], Value | None]) -> Value | None:
         """Search the cache, backfilling it on the first miss in a partition.
 
-        A restarted process queries many of its predecessor's calls, and one bulk read is cheaper than a search for
-        each.
+        A restarted process queries many of its predecessor's calls, and one bulk read is cheaper than many searches.
         """
         self._require_open()
         cached = search()
@@ -537,18 +512,14 @@ class KafkaConnection(LogConnection):
     async def _backfill_cache(self, partition: int) -> None:
         """Cache the last few thousand decisions written before this connection opened."""
         with suppress(EpochfenceError):  # the caller's own search reports it
-            self._recent.prepend(
-                await self._run_in_lookup_thread(
-                    self._point_lookup.fetch_tail, partition, self._initial_positions[partition]
-                )
-            )
+            tail = await self._run_query(self._point_lookup.fetch_tail, partition, self._initial_positions[partition])
+            self._recent.prepend(tail)
 
     async def _fetch_checkpoint(self) -> Checkpoint | None:
         """The newest checkpoint of the first partition that has one."""
         for partition in range(self.partition_count):
-            if (
-                checkpoint := await self._run_in_lookup_thread(self._point_lookup.fetch_newest_checkpoint, partition)
-            ) is not None:
+            checkpoint = await self._run_query(self._point_lookup.fetch_newest_checkpoint, partition)
+            if checkpoint is not None:
                 return checkpoint
         return None
 
@@ -558,18 +529,18 @@ class KafkaConnection(LogConnection):
         return await super().tool_call(partition, offset)
 
     async def _fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
-        return await self._run_in_lookup_thread(self._point_lookup.fetch_tool_call, partition, offset)
+        return await self._run_query(self._point_lookup.fetch_tool_call, partition, offset)
 
     async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
-        return await self._run_in_lookup_thread(self._point_lookup.fetch_decision, partition, seq)
+        return await self._run_query(self._point_lookup.fetch_decision, partition, seq)
 
     async def _fetch_decisions_before(
         self, anchor: CommittedDecision, should_stop: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        return await self._run_in_lookup_thread(self._point_lookup.fetch_earlier_decisions, anchor, should_stop)
+        return await self._run_query(self._point_lookup.fetch_earlier_decisions, anchor, should_stop)
 
     async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
-        return await self._run_in_lookup_thread(self._point_lookup.fetch_nearby_decisions, anchor, lookback)
+        return await self._run_query(self._point_lookup.fetch_nearby_decisions, anchor, lookback)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """Read the calls that match the predicate `wanted` from the epoch table."""
@@ -580,7 +551,7 @@ class KafkaConnection(LogConnection):
         return [record for partition in partitions for record in partition.calls()]
 
 
-async def _filter_sealed_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
+async def _filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
     """Pass a large fetch through the seal filter in chunks, so that the event loop stays responsive."""
     parts = await map_chunks(lambda chunk: seal_filter.add_batch(FetchedBatch(chunk, {}, set())), fetched.records)
     final_part = seal_filter.add_batch(fetched._replace(records=[]))
@@ -614,7 +585,8 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
 
 
 def _build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
-    if sealed.delivered_offsets.items() <= sealed.resume_offsets.items():
+    resumes_where_scan_ended = sealed.delivered_offsets.items() <= sealed.resume_offsets.items()
+    if resumes_where_scan_ended:
         return Batch(decisions, sealed.resume_offsets, caught_up)
     batch = BatchWithVoidTail(decisions, sealed.resume_offsets, caught_up)
     batch.scanned_to = sealed.delivered_offsets

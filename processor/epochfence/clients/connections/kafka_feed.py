@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from epochfence.log.kafka.reader import FetchedBatch
 
 _MAX_BYTES = 32 << 20
-_OVERHEAD_BYTES = 300
+_OVERHEAD_BYTES = 300  # estimated memory of a fetch or record, excluding values
 
 
 class FollowerFeed:
@@ -35,9 +35,8 @@ class FollowerFeed:
 
     def can_resume_from(self, positions: Mapping[int, int]) -> bool:
         """Return whether a reader at `positions` can switch to the feed without a gap."""
-        return not self.is_detached and all(
-            positions.get(partition, -1) >= offset for partition, offset in self._start_offsets.items()
-        )
+        has_gap = any(positions.get(partition, -1) < offset for partition, offset in self._start_offsets.items())
+        return not self.is_detached and not has_gap
 
     def offer(self, fetched: FetchedBatch) -> None:
         """Buffer a fetch, or detach if the buffer is full. An empty fetch only wakes the reader."""

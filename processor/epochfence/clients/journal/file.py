@@ -57,24 +57,8 @@ _CHECKPOINT_INTERVAL_S = 3_600.0
 _CHECKPOINT_TIMEOUT_MS = 1_000
 """How long a checkpoint waits for readers. Other writers are blocked meanwhile."""
 _MOUNTS = Path("/proc/self/mountinfo")
-_NETWORK_FILE_SYSTEMS = frozenset(
-    [
-        "9p",
-        "afs",
-        "beegfs",
-        "ceph",
-        "cifs",
-        "fuse.sshfs",
-        "glusterfs",
-        "gpfs",
-        "lustre",
-        "nfs",
-        "nfs4",
-        "smb2",
-        "smb3",
-        "smbfs",
-    ]
-)
+_NETWORK_FILE_SYSTEMS = re.compile(r"9p|afs|beegfs|ceph|cifs|fuse\.sshfs|glusterfs|gpfs|lustre|nfs4?|smb[23]|smbfs")
+_PRIMARY_CODE_MASK = 0xFF  # reduces an extended SQLite error code to its primary code
 
 
 class JournalError(EpochfenceError):
@@ -175,11 +159,9 @@ class FileJournal:
                 self._database.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
                 self._database.checkpoint_if_due()
         except (sqlite3.Error, OSError) as error:
-            is_blocked = getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY)
-            message = f"the journal {self._path} cannot be written: {error}"
-            if is_blocked:
-                raise JournalBlockedError(message) from error
-            raise JournalError(message) from error
+            code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE_MASK
+            error_class = JournalBlockedError if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY) else JournalError
+            raise error_class(f"the journal {self._path} cannot be written: {error}") from error
 
 
 class _JournalConnection:
@@ -335,7 +317,7 @@ class _JournalConnection:
             try:
                 self._connection.execute("PRAGMA journal_mode = WAL")
             except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
+                if error.sqlite_errorcode & _PRIMARY_CODE_MASK != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
                     raise
                 time.sleep(_BUSY_RETRY_DELAY_S)
             else:
@@ -373,7 +355,8 @@ class _JournalConnection:
     def vacuum(self) -> None:
         """Rebuild the file and truncate the WAL. Raises sqlite3.Error."""
         self._connection.execute("VACUUM")
-        if self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
+        ((is_busy, _, _),) = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        if is_busy:
             raise sqlite3.OperationalError("another program is reading it")
 
     def checkpoint_if_due(self) -> None:
@@ -455,7 +438,7 @@ def _is_on_network_fs(path: Path) -> bool:
         mount_point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))
         if resolved.is_relative_to(mount_point):
             innermost = max(innermost, (len(mount_point.parts), source.split()[0]))
-    return innermost[1] in _NETWORK_FILE_SYSTEMS
+    return _NETWORK_FILE_SYSTEMS.fullmatch(innermost[1]) is not None
 
 
 class MemoryJournal(FileJournal):

@@ -184,6 +184,7 @@ class SqlJournal:
             execute(_ENABLE_SYNC_COMMIT, {})
             return work(execute)
         ((_, *server_fields),) = execute(_SYNC_COMMIT_AND_IDENTIFY, {}).fetchall()
+        # A server that is still a standby reports no timeline.
         if None not in server_fields and _DatabaseServer(*server_fields) != self._server:
             raise _ServerChangedError(_DatabaseServer(*server_fields))
         return work(execute)

@@ -63,6 +63,7 @@ ERASE_BODIES = (
 )
 
 _MATCH_RUNNER = "topic_id = :topic_id AND runner = :runner"
+_MATCH_OWNER = f"{_MATCH_RUNNER} AND owner = :owner"
 _MATCH_TOKEN = f"{_MATCH_RUNNER} AND call_id = :call_id AND incarnation = :incarnation AND epoch = :epoch"
 _SELECT_ENTRY = (
     "SELECT call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload FROM epochfence_journal_starts"
@@ -106,11 +107,9 @@ class SqlStartJournal:
 
     def __init__(self, store: JournalStore, topic_id: str, runner: str, owner: str) -> None:
         self._store = store
-        self._owner_params = {
-            "topic_id": topic_id,
-            "runner": _validate_name("runner", runner),
-            "owner": _validate_name("owner", owner),
-        }
+        self._runner = _validate_name("runner", runner)
+        self._owner = _validate_name("owner", owner)
+        self._params = {"topic_id": topic_id, "runner": runner, "owner": owner}
         self._positions = OffsetStore(topic_id, f"starts/{len(runner)}/{runner}/{owner}")
         self._unsettled: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
         """Unsettled starts and their results, kept in memory so that they can be rewritten after a failover."""
@@ -123,14 +122,11 @@ class SqlStartJournal:
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, 0) ON CONFLICT DO NOTHING",
-            self._owner_params,
+            self._params,
         )
-        match_owner = f"{_MATCH_RUNNER} AND owner = :owner"
-        execute(
-            f"UPDATE epochfence_journal_owners SET generation = generation + 1 WHERE {match_owner}", self._owner_params
-        )
+        execute(f"UPDATE epochfence_journal_owners SET generation = generation + 1 WHERE {_MATCH_OWNER}", self._params)
         rows = execute(
-            f"SELECT generation FROM epochfence_journal_owners WHERE {match_owner}", self._owner_params
+            f"SELECT generation FROM epochfence_journal_owners WHERE {_MATCH_OWNER}", self._params
         ).fetchall()
         return int(rows[0][0])
 
@@ -146,10 +142,7 @@ class SqlStartJournal:
         """Return this owner's unsettled entries."""
 
         def read(execute: Execute) -> list[Entry]:
-            rows = execute(
-                f"{_SELECT_ENTRY} WHERE {_MATCH_RUNNER} AND owner = :owner AND settled_at_ms IS NULL",
-                self._owner_params,
-            )
+            rows = execute(f"{_SELECT_ENTRY} WHERE {_MATCH_OWNER} AND settled_at_ms IS NULL", self._params)
             return [_row_to_entry(row) for row in rows.fetchall()]
 
         entries = self._run_as_owner(read)
@@ -168,8 +161,8 @@ class SqlStartJournal:
             attempts += 1
             existing: dict[int, Entry | None] = {}
             # Insert in (call_id, token) order to avoid deadlocks between gateways.
-            for index in sorted(range(len(starts)), key=lambda index: starts[index][:2]):
-                existing[index] = self._record_start(execute, starts[index], attempts > 1)
+            for index in sorted(range(len(starts)), key=lambda index: _start_key(starts[index])):
+                existing[index] = self._record_start(execute, starts[index], is_retry=attempts > 1)
             return [existing[index] for index in range(len(starts))]
 
         entries = self._run_as_owner(record)
@@ -178,20 +171,17 @@ class SqlStartJournal:
                 self._unsettled[_start_key(start)] = start, None
         return entries
 
-    def _record_start(self, execute: Execute, start: Start, is_retry: bool) -> Entry | None:
+    def _record_start(self, execute: Execute, start: Start, *, is_retry: bool) -> Entry | None:
         """Record one start. See `begin` for the return value."""
         while not self._insert(execute, start):
             # Its owner may have deleted the entry between the two statements. Then the insert is retried.
             for row in execute(f"{_SELECT_ENTRY} WHERE {_MATCH_TOKEN}", self._start_params(start)).fetchall():
                 entry = _row_to_entry(row)
-                if is_retry and (entry.start.execution_id, entry.owner) == (
-                    start.execution_id,
-                    self._owner_params["owner"],
-                ):
+                if is_retry and entry.owner == self._owner and entry.start.execution_id == start.execution_id:
                     return None  # the previous attempt committed, but its acknowledgement was lost
                 return entry
         if (start.released_at_ms or 0) < self._in_doubt_before_ms:
-            return Entry(start, self._owner_params["owner"], None)
+            return Entry(start, self._owner, None)
         return None
 
     def _insert(self, execute: Execute, start: Start) -> bool:
@@ -231,8 +221,8 @@ class SqlStartJournal:
         self._unsettled |= {_start_key(start): (start, result) for start, result in answers}
 
     def _is_unsettled(self, start: Start) -> bool:
-        unsettled = self._unsettled.get(_start_key(start))
-        return unsettled is not None and unsettled[0].execution_id == start.execution_id
+        recorded, _ = self._unsettled.get(_start_key(start), (None, None))
+        return recorded is not None and recorded.execution_id == start.execution_id
 
     def _store_result(self, execute: Execute, start: Start, result: RecordedAnswer) -> bool:
         """Write the result to the start's row. Return False if this owner has no such row."""
@@ -271,10 +261,9 @@ class SqlStartJournal:
 
     def forget(self, settled_before_ms: int) -> int:
         """Delete this owner's entries settled before this time, and return the count."""
-        statement = f"DELETE FROM epochfence_journal_starts WHERE {_MATCH_RUNNER} AND owner = :owner AND settled_at_ms < :before_ms"
-        return self._run_as_owner(
-            lambda execute: execute(statement, {**self._owner_params, "before_ms": settled_before_ms}).rowcount
-        )
+        statement = f"DELETE FROM epochfence_journal_starts WHERE {_MATCH_OWNER} AND settled_at_ms < :before_ms"
+        params = {**self._params, "before_ms": settled_before_ms}
+        return self._run_as_owner(lambda execute: execute(statement, params).rowcount)
 
     def _run_as_owner(self, work: Callable[[Execute], Value]) -> Value:
         """Run `work` in a transaction that locks the owner's row.
@@ -302,37 +291,32 @@ class SqlStartJournal:
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "
             "DO UPDATE SET generation = excluded.generation "
             "WHERE epochfence_journal_owners.generation < excluded.generation",
-            {**self._owner_params, "generation": self._generation},
+            {**self._params, "generation": self._generation},
         )
         for start, result in list(self._unsettled.values()):
             self._insert(execute, start)
             if result is not None:
                 self._store_result(execute, start, result)
-        owners = execute(
-            f"SELECT owner FROM epochfence_journal_owners WHERE {_MATCH_RUNNER}", self._owner_params
-        ).fetchall()
+        owners = execute(f"SELECT owner FROM epochfence_journal_owners WHERE {_MATCH_RUNNER}", self._params).fetchall()
         if len(owners) > 1:
             self._in_doubt_before_ms = self._store.in_doubt_before_ms
 
     def _lock_owner(self, execute: Execute) -> None:
-        """Lock the owner's row until the end of the transaction.
-
-        Raises FencedError if another process has taken over the name.
-        """
+        """Lock the owner's row with a no-op update, which matches nothing if another process has taken over."""
         updated = execute(
-            f"UPDATE epochfence_journal_owners SET generation = generation WHERE {_MATCH_RUNNER} AND owner = :owner "
+            f"UPDATE epochfence_journal_owners SET generation = generation WHERE {_MATCH_OWNER} "
             "AND generation = :generation",
-            {**self._owner_params, "generation": self._generation},
+            {**self._params, "generation": self._generation},
         )
         if not updated.rowcount:
             raise FencedError(
-                f"another process has taken over the name {self._owner_params['owner']!r} for runner {self._owner_params['runner']!r}. "
+                f"another process has taken over the name {self._owner!r} for runner {self._runner!r}. "
                 "Give each gateway a name of its own"
             )
 
     def _start_params(self, start: Start) -> dict[str, Any]:
         incarnation, epoch = start.token
-        return {**self._owner_params, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
+        return {**self._params, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
 
 
 class SqlDoneJournal:
@@ -398,7 +382,8 @@ class SqlDoneJournal:
         ).fetchall()
         if not rows:
             return None
-        return Done(key, rows[0][0], _to_bytes(rows[0][1]))
+        execution_id, payload = rows[0]
+        return Done(key, execution_id, _to_bytes(payload))
 
 
 class OffsetStore:
@@ -432,17 +417,13 @@ def _start_key(start: Start) -> tuple[str, FenceToken]:
 def _row_to_entry(row: Sequence[Any]) -> Entry:
     call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload = row
     start = Start(bytes(call_id).decode(), FenceToken(incarnation, epoch), execution_id)
-    result = None
-    if outcome is not None:
-        result = RecordedAnswer(event_id, Outcome(outcome), _to_bytes(payload))
+    result = None if outcome is None else RecordedAnswer(event_id, Outcome(outcome), _to_bytes(payload))
     return Entry(start, owner, result)
 
 
 def _to_bytes(value: Any) -> bytes | None:
     """Convert a binary column, which some drivers return as a memoryview."""
-    if value is None:
-        return None
-    return bytes(value)
+    return None if value is None else bytes(value)
 
 
 def _validate_name(label: str, name: str) -> str:

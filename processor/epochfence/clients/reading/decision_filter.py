@@ -42,9 +42,7 @@ class DecisionFilter:
 
     def fits(self, decision: Decision) -> bool:
         """Return whether the decision matches the filter."""
-        tool = None
-        if decision.dispatch is not None:
-            tool = decision.dispatch.tool
+        tool = None if decision.dispatch is None else decision.dispatch.tool
         return (
             (self.verdicts is None or decision.verdict in self.verdicts)
             and (self.reasons is None or decision.reason in self.reasons)

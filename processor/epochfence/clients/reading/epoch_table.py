@@ -78,19 +78,13 @@ class TablePartition:
             return
         # Remove the key first, so that reinserting it moves it to the end.
         self._value_by_key.pop(key, None)
-        if value is not None:
-            if predicate is None:
-                self._value_by_key[key] = value
-            else:
-                self._value_by_key[key] = self._select_or_summarize(key, value, predicate)
-
-    def _select_or_summarize(
-        self, key: bytes, value: bytes, predicate: Callable[[CallRecord], bool]
-    ) -> bytes | StatusKey:
-        record = self._decode_record(key, value)
-        if predicate(record):
-            return value
-        return to_status_key(record)
+        if value is None:
+            return
+        if predicate is None:
+            self._value_by_key[key] = value
+        else:
+            call = self._decode_record(key, value)
+            self._value_by_key[key] = value if predicate(call) else to_status_key(call)
 
     def _decode_record(self, key: bytes, value: bytes) -> CallRecord:
         return self._decode(key, value, self.decoder.decode_record)

@@ -69,18 +69,14 @@ class KafkaGroupReader(AsyncCommittedReader):
             offsets = self._load_offsets(partition_ids)
             self._seal_filter = SealFilter(self._topic, self._decoder, offsets)
             self._paused = set()
-            consumer.assign(
-                [
-                    self._find_start_position(consumer, partition_id, offsets.get(partition_id, 0))
-                    for partition_id in partition_ids
-                ]
-            )
+            starts = [self._find_start(consumer, partition, offsets.get(partition, 0)) for partition in partition_ids]
+            consumer.assign(starts)
         except Exception as error:  # noqa: BLE001 - librdkafka calls this, and cannot pass an exception on
             self._assign_error = error
             with suppress(KafkaException):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
-    def _find_start_position(self, consumer: ReconnectingConsumer, partition_id: int, offset: int) -> TopicPartition:
+    def _find_start(self, consumer: ReconnectingConsumer, partition_id: int, offset: int) -> TopicPartition:
         """Return a position early enough to include the checkpoint before `offset`."""
         if offset <= 0:
             return TopicPartition(self._topic, partition_id, OFFSET_BEGINNING)
@@ -110,9 +106,6 @@ class KafkaGroupReader(AsyncCommittedReader):
             raise self._assign_error
         # Filter here instead of in `next`: by then, a prefetch may have changed the assignment.
         sealed = self._seal_filter.add_batch(fetched)
-        self.pause(
-            self._seal_filter.select_partitions_to_pause(
-                partition.partition for partition in self._consumer.assignment()
-            )
-        )
+        assigned = (partition.partition for partition in self._consumer.assignment())
+        self.pause(self._seal_filter.select_partitions_to_pause(assigned))
         return FetchedBatch(sealed.records, sealed.resume_offsets, fetched.at_end)

@@ -24,28 +24,22 @@ class ReaderPosition:
     def __init__(self, text: str | None = None) -> None:
         if text is not None and not re.fullmatch(r"[0-9]{1,5}:[0-9]{1,19}(,[0-9]{1,5}:[0-9]{1,19})*", text):
             raise UsageError(f"{text!r:.60} is no position: give the field `position` of a line, such as 0:15,1:9")
-        self.offsets = {
-            int(partition_id): int(offset) for partition_id, offset in re.findall(r"(\d+):(\d+)", text or "")
-        }
+        self.offsets = {int(partition): int(offset) for partition, offset in re.findall(r"(\d+):(\d+)", text or "")}
 
     def __str__(self) -> str:
-        return ",".join(f"{partition_id}:{offset}" for partition_id, offset in sorted(self.offsets.items()))
+        return ",".join(f"{partition}:{offset}" for partition, offset in sorted(self.offsets.items()))
 
     def resume(self, log: CommittedTopic, spans: dict[int, Span]) -> None:
         """Adjust the offset ranges in `spans` to resume here. Partitions without an offset keep their start."""
-        for partition_id, offset in self.offsets.items():
-            if partition_id >= log.actual_partition_count or (
-                partition_id in spans and offset > spans[partition_id].end
-            ):
-                raise UsageError(f"{log.topic} has no position {partition_id}:{offset}: it belongs to another log")
-        for partition_id, (first, end) in spans.items():
-            offset = self.offsets.setdefault(partition_id, first)
+        for partition, offset in self.offsets.items():
+            if partition >= log.actual_partition_count or (partition in spans and offset > spans[partition].end):
+                raise UsageError(f"{log.topic} has no position {partition}:{offset}: it belongs to another log")
+        for partition, (first, end) in spans.items():
+            offset = self.offsets.setdefault(partition, first)
             if offset < first:
-                raise LogError(
-                    f"{log.topic}[{partition_id}]: the decisions from offset {offset} to {first - 1} are gone"
-                )
+                raise LogError(f"{log.topic}[{partition}]: the decisions from offset {offset} to {first - 1} are gone")
             # Start one record early: it may carry the checkpoint against which the following decisions are validated.
-            spans[partition_id] = Span(max(first, offset - 1), end)
+            spans[partition] = Span(max(first, offset - 1), end)
 
     def move_past(self, record: CommittedRecord) -> bool:
         """Advance past the record. Return False if it was already read."""
@@ -88,7 +82,8 @@ def list_decisions(
         partition_ids = _select_partitions(log, key, partition)
         spans = log.fetch_tail_spans(partition_ids) if from_now else log.fetch_full_spans(partition_ids)
         for partition_id, (first, end) in spans.items():
-            spans[partition_id] = Span(min(max(first, (start or {}).get(partition_id, 0)), end), end)
+            requested = max(first, (start or {}).get(partition_id, 0))
+            spans[partition_id] = Span(min(requested, end), end)
         position = position or ReaderPosition()
         position.resume(log, spans)
         decoder = OutputDecoder(log.schema_lookup)
@@ -104,9 +99,7 @@ def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | 
     if partition is not None and partition >= log.actual_partition_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.actual_partition_count - 1}")
     if key is None:
-        if partition is None:
-            return list(range(log.actual_partition_count))
-        return [partition]
+        return list(range(log.actual_partition_count)) if partition is None else [partition]
     call_partition = partition_for_key(key, log.partition_count)
     if partition not in (None, call_partition):
         raise UsageError(f"the call is in partition {call_partition} of {log.topic}, not in {partition}")

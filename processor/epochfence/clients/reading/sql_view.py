@@ -31,19 +31,8 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 
 with extra("sql"):
-    from sqlalchemy import (
-        BigInteger,
-        Column,
-        ColumnElement,
-        Connection,
-        Engine,
-        MetaData,
-        String,
-        Table,
-        insert,
-        select,
-        update,
-    )
+    import sqlalchemy as sa
+    from sqlalchemy import BigInteger, Column, ColumnElement, Connection, Engine, String
     from sqlalchemy.exc import DBAPIError, IntegrityError
 
 log = Logger()
@@ -92,11 +81,11 @@ class SqlView:
         self._positions: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
         """Keeps a reload from changing the expected position mid-batch, which would defeat the compare-and-set."""
-        self._table = Table(
+        self._table = sa.Table(
             "epochfence_positions",
-            MetaData(),
+            sa.MetaData(),
             Column("view_name", String(_MAX_NAME_LENGTH), primary_key=True),
-            Column("topic", String(249), primary_key=True),
+            Column("topic", String(249), primary_key=True),  # Kafka's limit for a topic name
             Column("partition_number", BigInteger, primary_key=True, autoincrement=False),
             Column("topic_id", String(64), nullable=False),
             Column("next_offset", BigInteger, nullable=False),
@@ -127,9 +116,8 @@ class SqlView:
             }
 
     def describe_positions(self) -> str:
-        offsets = ", ".join(
-            f"[{partition}]@{position.next_offset}" for partition, position in sorted(self._positions.items())
-        )
+        positions = sorted(self._positions.items())
+        offsets = ", ".join(f"[{partition}]@{position.next_offset}" for partition, position in positions)
         return f"View {self.name!r} stands at {offsets or 'no position'}"
 
     def apply(self, partition: int, decisions: Sequence[CommittedDecision]) -> bool:
@@ -148,9 +136,7 @@ class SqlView:
         self._require_gapless(partition, unapplied)
         new_position = _ViewPosition(unapplied[-1].offset + 1, unapplied[-1].decision.seq)
         try:
-            self._transactions.run(
-                lambda connection: self._apply_in_transaction(connection, partition, unapplied, new_position)
-            )
+            self._transactions.run(lambda connection: self._write_batch(connection, partition, unapplied, new_position))
         except _PositionMovedError:
             self.load_offsets([partition])
             return False
@@ -161,7 +147,7 @@ class SqlView:
         self._positions[partition] = new_position
         return True
 
-    def _apply_in_transaction(
+    def _write_batch(
         self,
         connection: Connection,
         partition: int,
@@ -197,26 +183,20 @@ class SqlView:
         expected = self._positions[partition]
         values = {"next_offset": new_position.next_offset, "seq": new_position.seq}
         if expected == _NO_POSITION:
+            insert = sa.insert(self._table).values(**self._primary_key(partition), topic_id=self._topic_id, **values)
             try:
-                connection.execute(
-                    insert(self._table).values(**self._primary_key(partition), topic_id=self._topic_id, **values)
-                )
+                connection.execute(insert)
             except IntegrityError:
                 return False
             return True
-        conditions = self._row_conditions(partition)
-        updated = connection.execute(
-            update(self._table)
-            .where(*conditions, self._table.c.topic_id == self._topic_id, self._table.c.seq == expected.seq)
-            .values(**values)
-        )
-        return bool(updated.rowcount)
+        unchanged = (self._table.c.topic_id == self._topic_id, self._table.c.seq == expected.seq)
+        update = sa.update(self._table).where(*self._row_conditions(partition), *unchanged).values(**values)
+        return bool(connection.execute(update).rowcount)
 
     def _read_position(self, connection: Connection, partition: int) -> _ViewPosition:
         columns = self._table.c
-        row = connection.execute(
-            select(columns.next_offset, columns.seq, columns.topic_id).where(*self._row_conditions(partition))
-        ).one_or_none()
+        query = sa.select(columns.next_offset, columns.seq, columns.topic_id).where(*self._row_conditions(partition))
+        row = connection.execute(query).one_or_none()
         if row is None:
             return _NO_POSITION
         if row.topic_id != self._topic_id:

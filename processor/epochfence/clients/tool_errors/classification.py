@@ -18,17 +18,8 @@ from datetime import UTC
 from http import HTTPStatus
 from typing import NamedTuple
 
-from epochfence.clients.tool_errors import table
-from epochfence.clients.tool_errors.responses import (
-    HttpResponse,
-    extract_http_response,
-    extract_smtp_code,
-    extract_sqlstate,
-    hints_at_server_error,
-    is_unreadable_response,
-    iter_attributes,
-    may_follow_resend,
-)
+from epochfence.clients.tool_errors import responses, table
+from epochfence.clients.tool_errors.responses import HttpResponse, extract_http_response
 from epochfence.clients.tool_errors.status_origin import may_come_from_backend
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 from epochfence.clients.tool_errors.user_code import is_user_class
@@ -105,6 +96,7 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
             kind = ErrorKind.LOST
         if response is None or response.has_known_retries or not is_user_class(type(cause)):
             return Classification(kind, response)
+        # The status is on a user-defined class, so it counts only if no cause has better evidence.
         if kind is ErrorKind.REFUSED and not (trust_user_status and may_come_from_backend(cause, response.status)):
             kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
@@ -119,18 +111,18 @@ def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool
     """
     for current in _walk_chain(error, _get_context_or_cause):
         classification = classify(current)
-        is_refused_read = (
-            classification.response is not None
-            and classification.response.is_read_request
-            and classification.is_last_request_refused
-        )
+        response = classification.response
+        is_refused_read = response is not None and response.is_read_request and classification.is_last_request_refused
         if classification.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
             return True
         if classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN:
-            # `classify` has checked the rest of the chain. Continuing could mistake a connect timeout for a lost
-            # request.
+            # `classify` has checked the rest of the chain, where a connect timeout could pass for a lost request.
             return False
-        if not classification.is_refusal and not is_user_class(type(current)) and hints_at_server_error(current):
+        if (
+            not classification.is_refusal
+            and not is_user_class(type(current))
+            and responses.hints_at_server_error(current)
+        ):
             return True
     return False
 
@@ -183,18 +175,16 @@ def classify_single(error: BaseException) -> ErrorKind:
 
 def _classify_by_code(error: BaseException) -> ErrorKind | None:
     if (response := extract_http_response(error)) is not None:
-        return (
-            _classify_response(response)
-            if response.has_known_retries
-            else _classify_unknown_sdk_response(error, response)
-        )
+        if response.has_known_retries:
+            return _classify_response(response)
+        return _classify_unknown_sdk_response(error, response)
     if get_top_package(type(error)) == "mcp":
-        return table.BY_MCP_CODE.get(next(iter_attributes(error, "error.code"), 0))
-    if (reply := extract_smtp_code(error)) is not None:
+        return table.BY_MCP_CODE.get(next(responses.iter_attributes(error, "error.code"), 0))
+    if (reply := responses.extract_smtp_code(error)) is not None:
         return table.BY_SMTP_DIGIT.get(reply // 100)
-    if sqlstate := extract_sqlstate(error):
+    if sqlstate := responses.extract_sqlstate(error):
         return table.BY_SQLSTATE.get(sqlstate) or table.BY_SQLSTATE.get(sqlstate[:2])
-    return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
+    return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)  # the low byte is the primary code
 
 
 def _classify_response(response: HttpResponse) -> ErrorKind:
@@ -220,10 +210,10 @@ def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse)
 
 
 def _classify_by_class(error: BaseException) -> ErrorKind:
-    if is_unreadable_response(error):
+    if responses.is_unreadable_response(error):
         return ErrorKind.LOST
     kind = _look_up_class(error)
-    return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and may_follow_resend(error) else kind
+    return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and responses.may_follow_resend(error) else kind
 
 
 def _look_up_class(error: BaseException) -> ErrorKind:

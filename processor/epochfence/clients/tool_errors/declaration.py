@@ -13,21 +13,11 @@ from collections.abc import Callable
 from typing import Any
 
 from epochfence.clients.lazy_results import to_sync_bool
-from epochfence.clients.tool_errors.classification import (
-    classify,
-    classify_single,
-    indicates_lost_request,
-    is_refusal,
-)
+from epochfence.clients.tool_errors import user_code
+from epochfence.clients.tool_errors.classification import classify, classify_single, indicates_lost_request, is_refusal
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
-from epochfence.clients.tool_errors.user_code import (
-    is_general_purpose_class,
-    is_raised_by_user,
-    is_user_class,
-    register_calling_package,
-)
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 
@@ -64,7 +54,7 @@ def parse_error_matchers(option: object) -> tuple[ErrorMatcher, ...]:
     is_non_exception_class = isinstance(option, type) and not issubclass(option, BaseException)
     if not callable(option) or is_non_exception_class or inspect.iscoroutinefunction(option):
         raise UsageError(f"no_effect takes exception classes and plain predicates such as is_refusal: {option!r:.60}")
-    register_calling_package()
+    user_code.register_calling_package()
     return (option,)
 
 
@@ -93,20 +83,20 @@ class NoEffectDeclaration:
         if not matching:
             return False
         matched_classes = [matcher if isinstance(matcher, type) else type(error) for matcher in matching]
-        if any(map(is_user_class, matched_classes)):
+        if any(map(user_code.is_user_class, matched_classes)):
             return True
-        is_deliberate = is_raised_by_user(error) and extract_http_response(error) is None
-        if is_deliberate and not all(map(is_general_purpose_class, matched_classes)):
+        is_deliberate = user_code.is_raised_by_user(error) and extract_http_response(error) is None
+        if is_deliberate and not all(map(user_code.is_general_purpose_class, matched_classes)):
             return classify_single(error) is not ErrorKind.LOST
         return not indicates_lost_request(error, is_deliberate=is_deliberate)
 
     def warn_if_unchecked(self, error: BaseException) -> None:
         """Warn if a covered error matched only an SDK class and has no readable status, so it could hide a 5xx."""
         matching = [matcher for matcher in self._matchers if _evaluate(matcher, error) is True]
-        if not all(isinstance(matcher, type) and not is_user_class(matcher) for matcher in matching):
+        if not all(isinstance(matcher, type) and not user_code.is_user_class(matcher) for matcher in matching):
             return
         is_local = get_top_package(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
-        if not is_local and not is_raised_by_user(error) and classify(error) == (ErrorKind.UNKNOWN, None):
+        if not is_local and not user_code.is_raised_by_user(error) and classify(error) == (ErrorKind.UNKNOWN, None):
             message = "no_effect names a library's class whose status cannot be read, so a 5xx would pass as no effect"
             self._warn_once(message, type(error), _HINT_USE_PREDICATE)
 

@@ -91,10 +91,8 @@ def iter_attributes(source: object, paths: str) -> Iterator[Any]:
 
 def find_status(source: object) -> int | None:
     """Return the HTTP status of an exception or response, if it has one."""
-    statuses = (
-        value for value in iter_attributes(source, _STATUS_PATHS) if isinstance(value, int) and 200 <= value < 600
-    )
-    return next(map(int, statuses), None)
+    values = iter_attributes(source, _STATUS_PATHS)
+    return next((int(value) for value in values if isinstance(value, int) and 200 <= value < 600), None)
 
 
 def hints_at_server_error(error: BaseException) -> bool:
@@ -104,12 +102,8 @@ def hints_at_server_error(error: BaseException) -> bool:
     """
     if find_status(error) is not None or not WEB_FRAMEWORK_ERRORS.isdisjoint(get_mro_names(error)):
         return False
-    codes = (
-        value
-        for value in iter_attributes(error, f"{_STATUS_PATHS} {_POSSIBLE_STATUS_PATHS}")
-        if isinstance(value, int | str)
-    )
-    return any(re.fullmatch(r"408|5\d\d", str(code)) for code in codes)
+    codes = iter_attributes(error, f"{_STATUS_PATHS} {_POSSIBLE_STATUS_PATHS}")
+    return any(re.fullmatch(r"408|5\d\d", str(code)) for code in codes if isinstance(code, int | str))
 
 
 def find_text(source: object, paths: str) -> str:
@@ -209,9 +203,8 @@ def is_unreadable_response(error: BaseException) -> bool:
     """Return whether `response.json()` raised this. Most clients propagate the parser's ValueError."""
     if not isinstance(error, ValueError):
         return False
-    return any(
-        frame.f_code.co_qualname.endswith("Response.json") for frame, _ in traceback.walk_tb(error.__traceback__)
-    )
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code.co_qualname.endswith("Response.json") for frame, _ in frames)
 
 
 def may_follow_resend(error: BaseException) -> bool:

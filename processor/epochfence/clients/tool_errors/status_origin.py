@@ -19,9 +19,8 @@ def may_come_from_backend(error: BaseException, status: int) -> bool:
     """Return whether the status is in an attached response, or in a field that the class does not hard-code."""
     if status in map(find_status, iter_attributes(error, "response resp")):
         return True
-    return status in iter_attributes(error, " ".join(_STATUS_FIELDS)) and not _is_hard_coded(
-        type(error), HTTPStatus(status)
-    )
+    is_in_field = status in iter_attributes(error, " ".join(_STATUS_FIELDS))
+    return is_in_field and not _is_hard_coded(type(error), HTTPStatus(status))
 
 
 def _is_hard_coded(error_class: type, status: HTTPStatus) -> bool:
@@ -51,8 +50,6 @@ def _list_literals(function: FunctionType) -> list[object]:
     """Return the constants and names that the function's bytecode loads."""
     instructions = list(dis.get_instructions(function))
     # A comparison, as in `400 <= status < 500`, suggests that the status is an input and not hard-coded.
-    if any(instruction.opname == "COMPARE_OP" for instruction in instructions):
+    if any(op.opname == "COMPARE_OP" for op in instructions):
         return []
-    return [
-        instruction.argval for instruction in instructions if instruction.opname.startswith(("LOAD_", "RETURN_CONST"))
-    ]
+    return [op.argval for op in instructions if op.opname.startswith(("LOAD_", "RETURN_CONST"))]
