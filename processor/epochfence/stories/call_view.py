@@ -15,7 +15,7 @@ A successful call is rolled back by a separate call. `with_undo` merges the two 
 
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.failed_undos import UndoFailure
@@ -205,6 +205,13 @@ class CallView:
         for decision in decisions:
             view.take(decision)
         return view
+
+    def __setstate__(self, state: tuple[dict[str, Any] | None, dict[str, Any]]) -> None:
+        """Unpickle, using the defaults for fields that an older release did not have."""
+        subclass_attributes, slots = state
+        CallView.__init__(self, slots["call_id"])
+        for name, value in (slots | (subclass_attributes or {})).items():
+            setattr(self, name, value)
 
     def take(self, decision: Decision, event: Event | None = None) -> bool:
         """Apply the next decision, with its input event if available. Return whether `state` changed."""

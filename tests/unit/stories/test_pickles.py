@@ -1,0 +1,46 @@
+"""A pickled Story stays usable after an upgrade."""
+
+import base64
+import copy
+import pickle
+from dataclasses import replace
+
+import pytest
+
+from epochfence.stories import Story
+
+PICKLED_BY_0_6_0 = """
+gASViwQAAAAAAACMGGVwb2NoZmVuY2Uuc3Rvcmllcy5zdG9yeZSMBVN0b3J5lJOUKYGUTn2UKIwHY2FsbF9pZJSMATeUjAtpbmNhcm5hdGlvbpRLA4wE
+dG9vbJSMCXNob3AvYm9va5SMBXN0YXRllIwIYnVpbHRpbnOUjAdnZXRhdHRylJOUjBtlcG9jaGZlbmNlLmNhbGxfdmlldy5zdGF0ZXOUjAVTdGF0ZZST
+lIwOTkVFRFNfQV9QRVJTT06UhpRSlIwGbGFiZWxzlH2UjAlhcmd1bWVudHOUTowGYW5zd2VylE6MD2lkZW1wb3RlbmN5X2tleZSMAJSMCnRpbWVvdXRf
+bXOUTowMb3BlbmVkX2F0X21zlE6MDWNoYW5nZWRfYXRfbXOUSwCMDmdpdmVuX3VwX2F0X21zlE6MC2dpdmVuX3VwX2J5lE6MDHRvb2xfb3V0Y29tZZRo
+DYweZXBvY2hmZW5jZS5wcm90b2NvbC52b2NhYnVsYXJ5lIwHT3V0Y29tZZSTlIwHU1VDQ0VTU5SGlFKUjA5hbnN3ZXJlZF9hdF9tc5ROjAp0b29sX2Vy
+cm9ylE6MDXVuZG9fZmFpbHVyZXOUSwKMCnVuZG9fZXJyb3KUjBByZWZ1c2VkOiBzaGlwcGVklIwIaGFzX3VuZG+UiIwLaXNfcmVwb3J0ZWSUiYwPaXNf
+b25seV9mbGFnZ2VklImMC3Jlc29sdmVkX2J5lE6MBG5vdGWUTowMdW5kb19jYWxsX2lklE6MD2hvbGRzX3VwX290aGVyc5SJjAtvdXRlcl9zdGF0ZZRO
+jAtsb2dfb3B0aW9uc5RoGYwDc2VxlEsAjAloYXNfc3RhdGWUiYwGc3RhdHVzlGgNaCCMBlN0YXR1c5STlIwJRVNDQUxBVEVElIaUUpSMCmxpdmVfZXBv
+Y2iUSwCMCXVuc2V0dGxlZJSJjA1kaWRfbm90X3N0YXJ0lImMDGlzX2ZpbmlzaGluZ5SJjA1hbnN3ZXJfc291cmNllGgNjCllcG9jaGZlbmNlLnByb3Rv
+Y29sLmNvbnZlbnRpb25zLmZpbmlzaGluZ5SMCkZpbmlzaGVkQnmUk5SMBkxPT0tVUJSGlFKUjAlpc19yZXNlbnSUiYwLaXNfZmluaXNoZWSUiYwPa2Vw
+dF9hbnN3ZXJfc2VxlE6MDGdpdmVuX3VwX3doeZROjAx1bmRvX2ZhaWx1cmWUaA2MLGVwb2NoZmVuY2UucHJvdG9jb2wuY29udmVudGlvbnMuZmFpbGVk
+X3VuZG9zlIwLVW5kb0ZhaWx1cmWUk5SMB1JFRlVTRUSUhpRSlIwJY2xvc2VkX2J5lGgNjChlcG9jaGZlbmNlLnByb3RvY29sLmNvbnZlbnRpb25zLmNs
+b3NpbmdzlIwGQ2xvc2VylJOUjARVTkRPlIaUUpSME2hhc19uZWVkZWRfYV9wZXJzb26UiYwRcmVwb3J0ZWRfaW5fZXBvY2iUTowNd2FzX25vdF9maW5h
+bJSJjA1oYXNfYXJndW1lbnRzlImMDmxvc3RfYXJndW1lbnRzlIl1hpRiLg==
+"""
+
+
+@pytest.mark.filterwarnings("ignore:.*has moved to:DeprecationWarning")
+def test_a_field_missing_from_an_older_pickle_gets_its_default():
+    summary = pickle.loads(base64.b64decode(PICKLED_BY_0_6_0))
+    assert summary.undo_failed_at_ms is None
+    assert "The undo was refused: shipped." in summary.sentence
+    assert "undo_failures=2" in repr(summary)
+    updated = replace(summary, undo_failed_at_ms=5)
+    assert pickle.loads(pickle.dumps(updated)) == updated != summary
+
+
+def test_a_copy_keeps_the_attributes_of_a_subclass():
+    class AssignedStory(Story):
+        assignee = ""
+
+    summary = AssignedStory("7")
+    summary.assignee = "ann"
+    assert copy.copy(summary).assignee == "ann"
