@@ -187,6 +187,17 @@ def test_on_a_networks_file_system_it_needs_no_shared_memory(
     assert "one machine only" in caplog.text
 
 
+@pytest.mark.parametrize(("lower", "upper", "mode"), [("xfs", "nfs4", "delete"), ("nfs4", "ext4", "wal")])
+def test_the_last_of_stacked_mounts_counts(
+    lower: str, upper: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounts = tmp_path / "mountinfo"
+    mounts.write_text(f"21 1 8:1 / {tmp_path} rw - {lower} a rw\n36 21 0:50 / {tmp_path} rw - {upper} b rw\n")
+    monkeypatch.setattr("epochfence.clients.journal.file._MOUNTS", mounts)
+    with FileJournal(tmp_path / "journal") as journal:
+        assert asked(journal, "PRAGMA journal_mode") == [(mode,)]
+
+
 def test_its_log_is_copied_back_while_nobody_writes_and_never_by_sqlite(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

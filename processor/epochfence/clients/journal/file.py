@@ -432,13 +432,14 @@ def _is_on_network_fs(path: Path) -> bool:
     except OSError:
         return False
     resolved = path.resolve()
-    innermost = (0, "")  # the depth of the deepest mount point above the path, and its type of file system
+    fs_type_by_depth = {0: ""}  # the deepest mount above the path counts, and the last one if several are stacked
     for line in lines:
         mount, _, source = line.partition(" - ")
+        # The fifth field is the mount point, with octal escapes such as \040 for a space.
         mount_point = Path(re.sub(r"\\(\d{3})", lambda octal: chr(int(octal[1], 8)), mount.split()[4]))
         if resolved.is_relative_to(mount_point):
-            innermost = max(innermost, (len(mount_point.parts), source.split()[0]))
-    return _NETWORK_FILE_SYSTEMS.fullmatch(innermost[1]) is not None
+            fs_type_by_depth[len(mount_point.parts)] = source.split()[0]
+    return _NETWORK_FILE_SYSTEMS.fullmatch(fs_type_by_depth[max(fs_type_by_depth)]) is not None
 
 
 class MemoryJournal(FileJournal):
