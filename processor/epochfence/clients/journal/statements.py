@@ -155,6 +155,7 @@ class SqlStartJournal:
         A start dispatched before a failover is both recorded and returned, because an earlier one may have been lost.
         """
         attempts = 0
+        in_doubt: dict[int, Entry] = {}
 
         def record(execute: Execute) -> list[Entry | None]:
             nonlocal attempts
@@ -162,7 +163,10 @@ class SqlStartJournal:
             existing: dict[int, Entry | None] = {}
             # Insert in (call_id, token) order to avoid deadlocks between gateways.
             for index in sorted(range(len(starts)), key=lambda index: _start_key(starts[index])):
-                existing[index] = self._record_start(execute, starts[index], is_retry=attempts > 1)
+                entry = self._record_start(execute, starts[index], is_retry=attempts > 1)
+                if entry is not None and entry.start is starts[index]:
+                    in_doubt[index] = entry  # a retry would find this attempt's row and report the start as new
+                existing[index] = entry or in_doubt.get(index)
             return [existing[index] for index in range(len(starts))]
 
         entries = self._run_as_owner(record)
