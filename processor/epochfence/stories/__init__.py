@@ -2,7 +2,7 @@
 
 `Story.of(call_id, decisions).sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
 
-- State: `call_view` holds what is known about one call, including one of the seven `states`. `view_updates` folds
+- State: `call_data` holds what is known about one call, including one of the seven `states`. `call_view` folds
   decisions into it. `dispatches` and `progress` track the work that clients still have to do.
 - Text: `story` extends that view with `sentences`, suggested `commands`, decoded `bodies` and the `backend_uuid`, for
   the CLI, web pages and alerts. `causes` groups escalated calls, and `resolutions` says who closed one.

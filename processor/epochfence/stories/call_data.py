@@ -1,0 +1,237 @@
+"""The fields and queries of a view: what is known about one tool call. The subclass `CallView` fills them in.
+
+The fields are flat and their order is fixed, because the public subclass `Story` exposes them in its constructor, its
+pickles and the publisher's file.
+
+Terms used in the public fields:
+- answer: the tool's result. given up: aborted, which triggers the undo.
+- finishing: forward recovery, in which the fence completes a call with an unknown outcome instead of undoing it.
+- OK: a Compensation event that closes the call, sent by a successful undo, an operator or a fence.
+- kept: aborted, but closed with its effect left in place.
+- reported effect: one that the tool reported after the call had committed, and for which no undo was dispatched.
+
+A successful call is rolled back by a separate call. `with_undo` merges the two views.
+"""
+
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import Any, ClassVar, Self
+
+from epochfence.protocol.conventions import relations
+from epochfence.protocol.conventions.failed_undos import UndoFailure
+from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Outcome, Status
+from epochfence.stories.states import State, state_after_rollback
+
+
+@dataclass(slots=True)
+class CallData:
+    """The state of one call. Times are broker timestamps in ms."""
+
+    KEEPS_BODIES: ClassVar[bool] = False
+    """Whether to store `arguments` and `answer`, which may be large. Only the `Story` subclass does."""
+
+    call_id: str
+    incarnation: int | None = None
+    tool: str = ""
+    state: State = State.RUNNING
+    labels: dict[str, str] = field(default_factory=dict)
+    """From the ToolCall. Decisions do not repeat them."""
+    arguments: bytes | None = None
+    answer: bytes | None = None
+    """The payload of the tool's result, even if it arrived late."""
+    idempotency_key: str = ""
+    timeout_ms: int | None = None
+    opened_at_ms: int | None = None
+    changed_at_ms: int = 0
+    """The time of the last change of `state`."""
+    given_up_at_ms: int | None = None
+    given_up_by: str | None = None
+    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
+    tool_outcome: Outcome | None = None
+    """SUCCESS or FAILURE if the tool reported a result, on time or late. UNKNOWN if it raised."""
+    answered_at_ms: int | None = None
+    tool_error: str | None = None
+    undo_failures: int = 0
+    undo_error: str | None = None
+    """The undo's latest error."""
+    has_undo: bool = True
+    """False if the ToolCall or a compensator reported that the tool has no undo."""
+    is_reported: bool = False
+    """Whether the tool has reported an effect after the commit, and no undo was sent since."""
+    is_only_flagged: bool = False
+    """Whether a reported effect must be undone manually, as rules version 1 decided it or dropped the arguments."""
+    resolved_by: str | None = None
+    """The unverified name that an operator gave with `resolve --done` or `--keep`."""
+    note: str | None = None
+    undo_call_id: str | None = None
+    """The call that rolls back this successful call."""
+    holds_up_others: bool = False
+    """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
+    outer_state: State | None = None
+    """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
+    log_options: str = ""
+    """The CLI options that select this log, such as `--log file:shop.epochfence`."""
+    seq: int = 0
+    """The `seq` of the last decision applied."""
+    has_state: bool = False
+    """False while `state` is only the default."""
+
+    _: KW_ONLY
+
+    # Protocol state, copied from the latest decision.
+    status: Status | None = None
+    live_epoch: int = 0
+    unsettled: bool = False
+
+    @property
+    def conversation(self) -> str | None:
+        """The conversation of the call, or None."""
+        return relations.get_conversation(self.call_id, self.labels)
+
+    @property
+    def outer(self) -> str | None:
+        """The id of the parent call, or None."""
+        return relations.get_parent_id(self.call_id, self.labels)
+
+    @property
+    def undoes(self) -> str | None:
+        """The id of the successful call that this call rolls back, or None."""
+        return relations.get_undo_target(self.call_id, self.labels)
+
+    @property
+    def began_ms(self) -> int:
+        """When the call opened or, if that was not seen, when its state last changed."""
+        return self.changed_at_ms if self.opened_at_ms is None else self.opened_at_ms
+
+    # ---- the tool and its result -------------------------------------------------------------------------------------
+
+    did_not_start: bool = False
+    is_finishing: bool = False
+    """Whether a fence is waiting for the call's result instead of undoing it."""
+    answer_source: FinishedBy | None = None
+    """How a success was obtained after the outcome had been unknown."""
+    is_resent: bool = False
+    """Whether the successful attempt was sent because a lookup had found no effect."""
+    is_finished: bool = False
+    """Whether a fence accepted that success as the call's result."""
+    kept_answer_seq: int | None = None
+    """For a call kept by a fence, the `seq` of the decision whose `dispatch.evidence` holds the result."""
+
+    @property
+    def has_tool(self) -> bool:
+        """False for an undo, a transaction and a rollback. They send no request of their own."""
+        return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the tool reported a definite outcome. If not, its request may have landed after the undo."""
+        return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
+
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether the tool's outcome is unknown and no operator has resolved the call."""
+        return not self.is_answered and self.closed_by is not Closer.PERSON
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the caller has stopped waiting, but a fence is still waiting for the result."""
+        return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the call has a result, and an effect that can be rolled back."""
+        return self.state is State.DONE or self.kept_by is Closer.FENCE
+
+    @property
+    def finished_by(self) -> FinishedBy | None:
+        """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
+        if not self.is_finished:
+            return None
+        return self.answer_source or FinishedBy.LATE_ANSWER
+
+    # ---- the undo ----------------------------------------------------------------------------------------------------
+
+    given_up_why: str | None = None
+    """Why the call was first aborted, in text that is safe to show to a model."""
+    undo_failure: UndoFailure | None = None
+    """The kind of the undo's latest failure."""
+    undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
+    """When the undo last failed. `exclude` keeps it out of the publisher's file."""
+    closed_by: Closer | None = None
+    """Who sent the OK that closed the live epoch, if the view has seen one."""
+    has_needed_a_person: bool = False
+    """Whether the call was escalated since it opened, or since a late effect reopened it."""
+
+    @property
+    def kept_by(self) -> Closer | None:
+        """PERSON or FENCE if the call is kept. Otherwise None."""
+        if self.state is not State.KEPT:
+            return None
+        return self.closed_by or Closer.PERSON
+
+    @property
+    def refusal(self) -> str | None:
+        """The reason, if the undo reported that retrying cannot help now."""
+        if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
+            return None
+        return (self.undo_error or "").partition(": ")[2]
+
+    @property
+    def can_be_undone(self) -> bool:
+        """False if the tool has no undo, or the only remaining effect belongs to a nested call without one."""
+        return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
+
+    # ---- an effect that is reported after the commit, with `orphans = REPORT` ----------------------------------------
+
+    reported_in_epoch: int | None = None
+    """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
+    was_not_final: bool = False
+    """Whether a success was reported after the compensator's OK."""
+    has_arguments: bool = False
+    lost_arguments: bool = False
+    """Whether the arguments were dropped on commit, as happens under rules version 1."""
+
+    # ---- the whole view ----------------------------------------------------------------------------------------------
+
+    def __setstate__(self, state: tuple[dict[str, Any] | None, dict[str, Any]]) -> None:
+        """Unpickle, using the defaults for fields that an older release did not have."""
+        subclass_attributes, slots = state
+        CallData.__init__(self, slots["call_id"])
+        for name, value in (slots | (subclass_attributes or {})).items():
+            setattr(self, name, value)
+
+    def is_about(self, decision: Decision) -> bool:
+        """Whether a decision with this call_id belongs to this call, and not to a later call with the same id."""
+        return decision.status is None or decision.incarnation == self.incarnation
+
+    def is_continued_by(self, decision: Decision) -> bool:
+        """Like `is_about`, but also exclude the first decision of any call.
+
+        This tests `call_seq`, because cancelled calls have no incarnation to tell them apart.
+        """
+        return decision.call_seq != 1 and self.is_about(decision)
+
+    def with_undo(self, undo: "CallData") -> Self:
+        """Return this successful call's view merged with that of the call that rolls it back."""
+        if not self.is_success or undo.state is State.FAILED:
+            return self
+        return replace(
+            self,
+            state=state_after_rollback(undo.state),
+            changed_at_ms=undo.changed_at_ms,
+            given_up_at_ms=undo.opened_at_ms,
+            given_up_by="request",
+            undo_failures=undo.undo_failures,
+            undo_error=undo.undo_error,
+            undo_failure=undo.undo_failure,
+            undo_failed_at_ms=undo.undo_failed_at_ms,
+            has_undo=undo.has_undo,
+            closed_by=undo.closed_by,
+            has_needed_a_person=undo.has_needed_a_person,
+            resolved_by=undo.resolved_by,
+            note=undo.note,
+            undo_call_id=undo.call_id,
+            holds_up_others=undo.holds_up_others,
+        )
