@@ -29,7 +29,7 @@ SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
 FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
-BELOW = {"compat", "stories", "wire", "protocol", *FOUNDATION}
+BELOW = {"compat", "stories", "call_view", "wire", "protocol", *FOUNDATION}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
 ARROWS = {
@@ -41,7 +41,8 @@ ARROWS = {
     "settings": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "system", "text"},
-    "stories": {"protocol", "errors", "text", "wire"},
+    "call_view": {"protocol", "errors"},
+    "stories": {"call_view", "protocol", "errors", "text", "wire"},
     "log": BELOW,
     "replay": {"log", *BELOW},
     "broker": {"log", *FOUNDATION},
