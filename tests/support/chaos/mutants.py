@@ -200,8 +200,8 @@ BROKEN = {
     "no-rewind": Broken(
         "after an abort, partitions without decisions are not read again",
         (
-            _edit(_WORKER, "        for task in self._tasks.values():\n            task.abort()\n", "        touched = [task for task in self._tasks.values() if task.next_offsets != task.committed_offsets]\n        for task in self._tasks.values():\n            task.abort()\n"),
-            _edit(_WORKER, "        self._rewind(self._tasks.values())\n", "        self._rewind(touched)\n"),
+            _edit(_WORKER, "        for task in self._partitions.tasks.values():\n            task.abort()\n", "        touched = [task for task in self._partitions.tasks.values() if task.next_offsets != task.committed_offsets]\n        for task in self._partitions.tasks.values():\n            task.abort()\n"),
+            _edit(_WORKER, "        self._rewind(self._partitions.tasks.values())\n", "        self._rewind(touched)\n"),
         ),
         refused_decisions,
         {},

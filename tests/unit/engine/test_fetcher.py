@@ -8,7 +8,9 @@ from confluent_kafka import KafkaError, TopicPartition
 
 from epochfence.engine.kafka import fetching
 from epochfence.engine.kafka.fetching import Fetcher, probe_readable
-from epochfence.engine.process.worker import HaltedPartitions, Worker
+from epochfence.engine.process.halted_partitions import HaltedPartitions
+from epochfence.engine.process.owned_partitions import OwnedPartitions
+from epochfence.engine.process.worker import Worker
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.timeout_gate import InputEnd
 from epochfence.log.interface import TopicFacts
@@ -99,15 +101,16 @@ def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> N
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     worker: Any = Worker.__new__(Worker)
-    worker._tasks, worker._suspended_tasks, worker._halted = {0: task}, {}, HaltedPartitions(None, None)
+    worker._partitions, worker._halted = OwnedPartitions(), HaltedPartitions(None, None)
+    worker._partitions.assign({0: task}, [])
 
     class Revoking(Inbox):
         def consume(self, *_: Any) -> list[Came]:
             worker._suspend_tasks()
             return super().consume()
 
-    Fetcher(Revoking(Came(0), Came(1)), INPUT_TOPICS, {}).fetch(worker._tasks, 0.0, lambda: False)
-    assert worker._suspended_tasks == {0: task}
+    Fetcher(Revoking(Came(0), Came(1)), INPUT_TOPICS, {}).fetch(worker._partitions.tasks, 0.0, lambda: False)
+    assert worker._partitions.pop_suspended() == {0: task}
     assert not task.merge.has_records()
 
 

@@ -1,0 +1,147 @@
+"""Chooses when a worker commits, and commits the decisions of all its tasks (one per partition) together.
+
+A commit is due when the inputs are drained, the transaction is full, or the commit interval has passed. Each task then
+*seals* its decisions with a checkpoint. Most commits defer the writes to `epoch-table` (engine/table_writing.py).
+
+A small transaction sends its offsets early, and also includes the events that arrive meanwhile. So the group's offsets
+may lag behind the decisions, but never behind the table.
+"""
+
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from confluent_kafka import TopicPartition
+
+from epochfence.engine.kafka.commit_interval import compute_commit_interval
+from epochfence.engine.kafka.transactions import ProducerSink, Transactions
+from epochfence.engine.process.assignment import build_group_offsets
+from epochfence.engine.process.halted_partitions import HaltedPartitions
+from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.owned_partitions import OwnedPartitions
+from epochfence.engine.process.task_observers import TaskObservers
+from epochfence.engine.table_writing import TableFlushScheduler
+from epochfence.engine.task import PartitionTask
+from epochfence.log.interface import TopicFacts
+from epochfence.log.kafka.errors import RecordTooLargeError
+from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
+
+
+class Committer:
+    """If a method raises TransactionAbortedError, the caller must roll back the tasks."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        topics: TopicFacts,
+        transactions: Transactions,
+        partitions: OwnedPartitions,
+        halted: HaltedPartitions,
+        observers: TaskObservers,
+        metrics: Metrics,
+    ) -> None:
+        self._topics = topics
+        self._transactions = transactions
+        self._sink = ProducerSink(transactions, topics)
+        self._partitions = partitions
+        self._halted = halted
+        self._observers = observers
+        self._metrics = metrics
+        self._interval = compute_commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
+        self._defers_table_writes = settings.store_directory is None
+        self._first_decision_at_s: float | None = None
+        self._early_offsets_duration_s = 0.0
+        self.table_scheduler = TableFlushScheduler()
+        self.consecutive_aborts = 0
+        self.group_metadata: Any = None
+        """Includes the group generation, which fences the commits of a worker that has lost its partitions."""
+
+    @property
+    def has_uncommitted(self) -> bool:
+        return self._first_decision_at_s is not None
+
+    @property
+    def can_send_offsets_early(self) -> bool:
+        return self._defers_table_writes and self._transactions.can_send_offsets_early
+
+    def on_decided(self) -> None:
+        self._first_decision_at_s = self._first_decision_at_s or time.monotonic()
+
+    def on_abort(self) -> None:
+        self.consecutive_aborts += 1
+        self._first_decision_at_s = None
+        self._early_offsets_duration_s = 0.0
+
+    def on_unassigned(self) -> None:
+        self.table_scheduler = TableFlushScheduler()
+        self._first_decision_at_s = None
+
+    def is_due(self, has_backlog: Callable[[], bool], *, force: bool) -> bool:
+        if self._first_decision_at_s is None:
+            return False
+        open_s = time.monotonic() - self._first_decision_at_s
+        if force or self._transactions.is_full or open_s >= self._interval.under_backlog_s:
+            return True
+        return open_s >= self._interval.normal_s and not has_backlog()
+
+    def build_offsets(self, tasks: Iterable[PartitionTask]) -> list[TopicPartition]:
+        return [offset for task in tasks for offset in build_group_offsets(self._topics, task)]
+
+    def get_offsets_and_group(self) -> tuple[list[TopicPartition], Any]:
+        return self.build_offsets(self._partitions.tasks.values()), self.group_metadata
+
+    def send_offsets_early(self, busy: list[PartitionTask], idle: list[PartitionTask]) -> None:
+        """Send all offsets of the `busy` tasks, which have decisions, and one offset of each `idle` task.
+
+        A partition may join the transaction only if it has a pending offset, because that makes its next owner wait.
+        """
+        offsets = self.build_offsets(busy) + [build_group_offsets(self._topics, task)[0] for task in idle]
+        started_at = time.monotonic()
+        try:
+            self._transactions.begin_with_offsets(offsets, self.group_metadata)
+        except RecordTooLargeError as error:
+            self._halted.halt(error.partition, str(error))
+        self._early_offsets_duration_s = time.monotonic() - started_at
+
+    def commit(self, *, all_tables: bool = False) -> None:
+        """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
+        # A halted partition still flushes its table, because the inputs needed for a replay may be deleted later.
+        excluded = self._halted.unflushable | self._partitions.unverified
+        tasks = {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
+        if all_tables:
+            due_tables = set(tasks)
+        else:
+            backlogs = {partition: task.table_backlog for partition, task in tasks.items()}
+            due_tables = self.table_scheduler.select_due(backlogs, self._transactions.record_count, time.monotonic())
+        participants = [
+            task
+            for partition, task in tasks.items()
+            if task.has_uncommitted or (partition in due_tables and task.is_table_behind)
+        ]
+        if participants:
+            self._commit_tasks(participants, due_tables)
+        self.schedule_table_flushes(tasks.values())
+        self._first_decision_at_s = None
+
+    def schedule_table_flushes(self, tasks: Iterable[PartitionTask]) -> None:
+        behind = {task.partition_id for task in tasks if task.is_table_behind}
+        self.table_scheduler.on_commit(behind, time.monotonic())
+
+    def _commit_tasks(self, tasks: list[PartitionTask], due_tables: set[int]) -> None:
+        now_ms = wall_clock_ms()
+        for task in tasks:
+            seal = partial(task.seal, now_ms, self._sink, with_table=task.partition_id in due_tables)
+            self._halted.run_or_halt(task, seal)
+        offsets = self.build_offsets(tasks)
+        started_at = time.monotonic()
+        try:
+            self._transactions.commit(offsets, self.group_metadata, offsets_may_lag=not due_tables)
+        except RecordTooLargeError as error:
+            self._halted.halt(error.partition, str(error))
+        self._metrics.observe_commit_duration(self._early_offsets_duration_s + time.monotonic() - started_at)
+        self._early_offsets_duration_s = 0.0
+        for task in tasks:
+            self._observers.on_commit(task.partition_id, task.on_commit())
+        self.consecutive_aborts = 0

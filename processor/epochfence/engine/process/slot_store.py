@@ -1,0 +1,44 @@
+"""Opens the optional disk store for the closed calls of a slot (a worker's fixed name in the consumer group)."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from epochfence.engine.closed_calls_on_disk import StoredTable
+from epochfence.errors import UsageError
+from epochfence.settings import Settings
+from epochfence.wire.codec import OutputDecoder, SchemaLookup
+
+if TYPE_CHECKING:  # needs an extra that most users do not install
+    from epochfence.engine.process.rocksdb_store import DiskStore
+
+
+class SlotStore:
+    """Does nothing unless `store_directory` is set. Raises UsageError if it is, and `epochfence[store]` is missing."""
+
+    def __init__(self, settings: Settings, slot: str, schema_lookup: SchemaLookup) -> None:
+        self._decoder = OutputDecoder(schema_lookup)
+        self._store: DiskStore | None = None
+        self._directory: Path | None = None
+        if settings.store_directory is not None:
+            self._directory = settings.store_directory / f"{settings.topic_prefix}@{slot}"  # "@" is in no slot name
+            _import_disk_store()
+
+    def open_table(self, partition: int) -> StoredTable | None:
+        """Return a partition's table. The store opens only now, when the slot's previous process is fenced."""
+        if self._directory is None:
+            return None
+        if self._store is None:
+            self._store = _import_disk_store()(self._directory)
+        return StoredTable(partition, self._store, self._decoder)
+
+    def close(self) -> None:
+        if self._store is not None:
+            self._store.close()
+
+
+def _import_disk_store() -> "type[DiskStore]":
+    try:
+        from epochfence.engine.process.rocksdb_store import DiskStore
+    except ModuleNotFoundError as error:
+        raise UsageError(f"store_directory: {error.msg}") from None
+    return DiskStore
