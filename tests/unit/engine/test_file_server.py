@@ -77,15 +77,15 @@ def test_events_that_wait_are_dropped_when_their_client_is_hung_up_on(
         call_with_socket_path(tmp_path / "agent.epochfence", slow.connect)
         server._accept()
         (client,) = server._clients.values()
-        client.connection.setsockopt(SOL_SOCKET, SO_SNDBUF, 1)
+        client.sock.setsockopt(SOL_SOCKET, SO_SNDBUF, 1)
         slow.sendall(b"".join(messages.encode_append(said(number, call_id=f"slow {number}")) for number in range(40)))
         server._service_client(client)
         assert len(server._pending_events) == 40
         call_with_socket_path(tmp_path / "agent.epochfence", other.connect)
         server._accept()
-        another = server._clients[next(one for one in server._clients if one is not client.connection)]
+        another = server._clients[next(one for one in server._clients if one is not client.sock)]
         other.sendall(messages.encode_append(said(1, call_id="other")))
         server._service_client(another)
-        while client.connection in server._clients:
+        while client.sock in server._clients:
             server._decide_next_batch()
         assert [one.key for _, one in server._pending_events] == [b"other"]

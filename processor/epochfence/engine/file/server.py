@@ -10,11 +10,12 @@ import os
 import selectors
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from epochfence import __version__
-from epochfence.engine.file.decider import Decider
+from epochfence.engine.file.decider import BatchResult, Decider
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.file import messages
 from epochfence.log.file.archive_commands import ARCHIVE_COMMAND
@@ -30,16 +31,35 @@ _MAX_BATCH_SIZE = 2_000
 _MAX_SEND_BUFFER_BYTES = 64 << 20
 """A client that falls further behind is disconnected. It reconnects and reads the missed decisions from the file."""
 _CHECK_INTERVAL_S = 1.0
-
-
 _ACCEPT_BACKOFF_S = 0.1
+_LISTEN_BACKLOG = 128
 
 
-class _ClientSocket:
-    def __init__(self, connection: socket.socket) -> None:
-        self.connection = connection
-        self.parser = MessageParser()
-        self.send_buffer = bytearray()
+@dataclass(eq=False)
+class _Client:
+    sock: socket.socket
+    parser: MessageParser = field(default_factory=MessageParser)
+    send_buffer: bytearray = field(default_factory=bytearray)
+
+
+_Batch = list[tuple[_Client | None, EventToAppend]]
+"""Events with their senders. The watchdog's timeouts have no sender."""
+
+
+def _listen(path: Path) -> socket.socket:
+    listener = open_socket()
+    socket_path(path).unlink(missing_ok=True)  # left by a killed processor
+    old_umask = os.umask(0o177)  # a chmod after the bind would briefly let other users connect
+    try:
+        call_with_socket_path(path, listener.bind)
+        listener.listen(_LISTEN_BACKLOG)
+    except OSError as error:
+        listener.close()
+        raise UsageError(f"{path}: its folder allows no socket ({error.strerror}): name a file elsewhere") from None
+    finally:
+        os.umask(old_umask)
+    listener.setblocking(False)
+    return listener
 
 
 class Server:
@@ -49,38 +69,25 @@ class Server:
     """
 
     def __init__(self, decider: Decider, path: Path, idle_timeout_s: float | None) -> None:
-        self._decider, self._path, self._idle_timeout_s = decider, path, idle_timeout_s
-        self._clients: dict[socket.socket, _ClientSocket] = {}
-        self._pending_events: list[tuple[_ClientSocket | None, EventToAppend]] = []
-        """Events with their senders. The watchdog's timeouts have no sender."""
-        self._archive_commands: list[tuple[_ClientSocket, EventToAppend]] = []
+        self._decider = decider
+        self._path = path
+        self._idle_timeout_s = idle_timeout_s
+        self._clients: dict[socket.socket, _Client] = {}
+        self._pending_events: _Batch = []
+        self._archive_commands: list[tuple[_Client, EventToAppend]] = []
         self._last_active_s = time.monotonic()
         self._last_file_check_s = 0.0
         self._last_watchdog_s = 0.0
-        self._recv_buffer = memoryview(bytearray(_RECV_BUFFER_BYTES))
-        """Reused, because `recv` would mmap this much memory for each read."""
+        self._recv_buffer = memoryview(bytearray(_RECV_BUFFER_BYTES))  # reused: `recv` would mmap it for each read
         self._selector = selectors.DefaultSelector()
-        self._listener = open_socket()
-        socket_path(path).unlink(missing_ok=True)  # left by a killed processor
-        # A chmod after the bind would briefly let other users connect.
-        old_umask = os.umask(0o177)
-        try:
-            call_with_socket_path(path, self._listener.bind)
-            self._listener.listen(128)
-        except OSError as error:
-            self._listener.close()
-            raise UsageError(f"{path}: its folder allows no socket ({error.strerror}): name a file elsewhere") from None
-        finally:
-            os.umask(old_umask)
+        self._listener = _listen(path)
         self._socket_inode = socket_path(path).stat().st_ino
-        self._listener.setblocking(False)
         self._selector.register(self._listener, selectors.EVENT_READ)
-        topic_metadata = decider.topic_metadata
         handshake = {
             "version": messages.VERSION,
             "program": __version__,
             "process": os.getpid(),
-            "decisions": topic_metadata.decisions_topic_id,
+            "decisions": decider.topic_metadata.decisions_topic_id,
             "ping": True,
         }
         self._handshake = messages.encode_welcome(json.dumps(handshake).encode())
@@ -88,12 +95,14 @@ class Server:
     def run(self, should_stop: Callable[[], bool]) -> None:
         """Serve until stopped or idle, then close. Raises LogError if the log is deleted."""
         try:
-            while not should_stop() and not self._check_files_and_idle():
-                for key, _ in self._selector.select(0 if self._pending_events else self._get_select_timeout_s()):
-                    if key.fileobj is self._listener:
-                        self._accept()
-                    else:
-                        self._service_client(self._clients[key.fileobj])  # type: ignore[index]
+            while not should_stop():
+                now_s = time.monotonic()
+                self._check_files(now_s)
+                if self._clients or self._pending_events:
+                    self._last_active_s = now_s
+                if self._idle_timeout_s is not None and now_s - self._last_active_s > self._idle_timeout_s:
+                    return
+                self._poll_sockets()
                 self._queue_timeouts()
                 self._decide_next_batch()
                 while self._archive_commands:
@@ -101,27 +110,45 @@ class Server:
         finally:
             self.close()
 
-    def _get_select_timeout_s(self) -> float:
-        due_s = self._decider.next_due_s
-        return _CHECK_INTERVAL_S if due_s is None else min(_CHECK_INTERVAL_S, max(0.0, due_s - time.monotonic()))
+    def close(self) -> None:
+        if self._owns_socket_file():
+            socket_path(self._path).unlink(missing_ok=True)
+        self._listener.close()
+        for client in list(self._clients.values()):
+            self._disconnect(client)
+        self._selector.close()
 
-    def _check_files_and_idle(self) -> bool:
-        """Return whether the idle timeout has passed. Raises if one of the log's files was deleted."""
-        now_s = time.monotonic()
-        if self._clients or self._pending_events:
-            self._last_active_s = now_s
+    def _check_files(self, now_s: float) -> None:
         if now_s - self._last_file_check_s >= _CHECK_INTERVAL_S:
             self._last_file_check_s = now_s
             self._decider.require_side_files()
-            if not self._decider.is_same_file or not self._owns_socket_file(socket_path(self._path)):
+            if not self._decider.is_same_file or not self._owns_socket_file():
                 raise LogError(f"{self._path}, or the socket beside it, was deleted while it was in use")
-        return self._idle_timeout_s is not None and now_s - self._last_active_s > self._idle_timeout_s
+
+    def _owns_socket_file(self) -> bool:
+        # If the log was deleted, another processor may have bound the same path.
+        try:
+            return socket_path(self._path).stat().st_ino == self._socket_inode
+        except OSError:
+            return False
+
+    def _poll_sockets(self) -> None:
+        timeout_s = _CHECK_INTERVAL_S
+        if self._pending_events:
+            timeout_s = 0
+        elif (watchdog_due_s := self._decider.next_due_s) is not None:
+            timeout_s = min(timeout_s, max(0.0, watchdog_due_s - time.monotonic()))
+        for key, _ in self._selector.select(timeout_s):
+            if key.fileobj is self._listener:
+                self._accept()
+            else:
+                self._service_client(key.data)
 
     def _accept(self) -> None:
         """Accept all pending connections, because the listen backlog is short."""
         while True:
             try:
-                connection, _ = self._listener.accept()
+                sock, _ = self._listener.accept()
             except ConnectionAbortedError:
                 continue
             except OSError as error:
@@ -130,37 +157,44 @@ class Server:
                     # The listener stays readable, so the loop would spin without this delay.
                     time.sleep(_ACCEPT_BACKOFF_S)
                 return
-            connection.setblocking(False)
-            client = self._clients[connection] = _ClientSocket(connection)
-            self._selector.register(connection, selectors.EVENT_READ)
+            sock.setblocking(False)
+            client = self._clients[sock] = _Client(sock)
+            self._selector.register(sock, selectors.EVENT_READ, data=client)
             self._send(client, self._handshake)
 
-    def _service_client(self, client: _ClientSocket) -> None:
+    def _service_client(self, client: _Client) -> None:
+        """Flush the client's buffered output, and read its requests."""
         try:
             if client.send_buffer:
                 self._send(client, b"")
-            chunk = self._recv_buffer[: client.connection.recv_into(self._recv_buffer)]
-            if not chunk:
+            size = client.sock.recv_into(self._recv_buffer)
+            if size == 0:
                 self._disconnect(client)
-            for message in client.parser.feed(chunk):
-                if isinstance(message, EventToAppend) and message.topic_index == ARCHIVE_COMMAND:
-                    self._archive_commands.append((client, message))
-                elif isinstance(message, EventToAppend) and message.topic_index == messages.PING:
-                    self._send(client, messages.encode_ack(AppendAck(message.request_id, 0, 0)))
-                elif isinstance(message, EventToAppend):
-                    self._pending_events.append((client, message))
+            for message in client.parser.feed(self._recv_buffer[:size]):
+                if isinstance(message, EventToAppend):
+                    self._handle_request(client, message)
         except BlockingIOError:
             pass
         except (OSError, ClusterError):
             self._disconnect(client)
 
-    def _send(self, client: _ClientSocket, data: bytes) -> None:
-        if client.connection not in self._clients:
+    def _handle_request(self, client: _Client, request: EventToAppend) -> None:
+        # Commands and pings are framed as events, with a reserved topic index.
+        if request.topic_index == ARCHIVE_COMMAND:
+            self._archive_commands.append((client, request))
+        elif request.topic_index == messages.PING:
+            self._send(client, messages.encode_ack(AppendAck(request.request_id, 0, 0)))
+        else:
+            self._pending_events.append((client, request))
+
+    def _send(self, client: _Client, data: bytes) -> None:
+        """Write without blocking, and buffer the rest."""
+        if client.sock not in self._clients:
             return  # the client has closed the connection
         had_unsent = bool(client.send_buffer)
         client.send_buffer += data
         try:
-            del client.send_buffer[: client.connection.send(client.send_buffer)]
+            del client.send_buffer[: client.sock.send(client.send_buffer)]
         except BlockingIOError:
             pass
         except OSError:
@@ -169,15 +203,15 @@ class Server:
         if len(client.send_buffer) > _MAX_SEND_BUFFER_BYTES:
             self._disconnect(client)
             # Drop its queued events: after reconnecting, it resends those that are not in the file.
-            self._pending_events = [item for item in self._pending_events if item[0] is not client]
+            self._pending_events = [(sender, event) for sender, event in self._pending_events if sender is not client]
         elif bool(client.send_buffer) != had_unsent:
             event_mask = selectors.EVENT_READ | (selectors.EVENT_WRITE if client.send_buffer else 0)
-            self._selector.modify(client.connection, event_mask)
+            self._selector.modify(client.sock, event_mask, data=client)
 
-    def _disconnect(self, client: _ClientSocket) -> None:
-        if self._clients.pop(client.connection, None) is not None:
-            self._selector.unregister(client.connection)
-            client.connection.close()
+    def _disconnect(self, client: _Client) -> None:
+        if self._clients.pop(client.sock, None) is not None:
+            self._selector.unregister(client.sock)
+            client.sock.close()
 
     def _queue_timeouts(self) -> None:
         due_s, now_s = self._decider.next_due_s, time.monotonic()
@@ -194,7 +228,7 @@ class Server:
         if batch:
             self._decide_batch(batch)
 
-    def _decide_batch(self, batch: Sequence[tuple[_ClientSocket | None, EventToAppend]]) -> None:
+    def _decide_batch(self, batch: _Batch) -> None:
         try:
             result = self._decider.decide([event for _, event in batch])
         except DiskError:
@@ -215,15 +249,19 @@ class Server:
             log.exception("an event has found a bug in this program, and is refused")
             self._reject(batch, LogError(f"the event has found a bug in epochfence ({type(error).__name__}: {error})"))
             return
+        self._respond(batch, result)
+
+    def _respond(self, batch: _Batch, result: BatchResult) -> None:
+        """Send each client the acknowledgements of its own events, followed by all decisions."""
         broadcast = b"".join(map(messages.encode_decision_record, result.decisions))
-        acks_by_client: dict[_ClientSocket, list[AppendAck]] = {}
+        acks_by_client: dict[_Client, list[AppendAck]] = {}
         for (client, _), ack in zip(batch, result.acks, strict=True):
             if client is not None:
                 acks_by_client.setdefault(client, []).append(ack)
         for client in list(self._clients.values()):
             self._send(client, b"".join(map(messages.encode_ack, acks_by_client.get(client, ()))) + broadcast)
 
-    def _run_archive_command(self, sender: _ClientSocket, command: EventToAppend) -> None:
+    def _run_archive_command(self, sender: _Client, command: EventToAppend) -> None:
         try:
             result, decisions = self._decider.run_archive_command(command.key, command.value)
         except EpochfenceError as error:
@@ -233,26 +271,11 @@ class Server:
             return
         for client in list(self._clients.values()):
             self._send(client, b"".join(map(messages.encode_decision_record, decisions)))
+        # The result travels in the partition and offset fields of an acknowledgement.
         self._send(sender, messages.encode_ack(AppendAck(command.request_id, result.has_more, result.result)))
         self._last_active_s = time.monotonic()
 
-    def _reject(self, batch: Sequence[tuple[_ClientSocket | None, EventToAppend]], error: EpochfenceError) -> None:
+    def _reject(self, batch: _Batch, error: EpochfenceError) -> None:
         for client, event in batch:
             if client is not None:
                 self._send(client, messages.encode_nack(AppendNack(event.request_id, error)))
-
-    def _owns_socket_file(self, path: Path) -> bool:
-        """Whether `path` is still this server's socket. If the log was deleted, another processor may have bound it."""
-        try:
-            return path.stat().st_ino == self._socket_inode
-        except OSError:
-            return False
-
-    def close(self) -> None:
-        """Remove the socket file and disconnect all clients."""
-        if self._owns_socket_file(socket_path(self._path)):
-            socket_path(self._path).unlink(missing_ok=True)
-        self._listener.close()
-        for client in list(self._clients.values()):
-            self._disconnect(client)
-        self._selector.close()
