@@ -144,9 +144,8 @@ class StoredTable:
                 self._flush()
         self._flush()
         # Starting at \1 skips the ledgers.
-        self._closed_count = sum(
-            1 for _ in self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
-        )
+        closed_rows = self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
+        self._closed_count = sum(1 for _ in closed_rows)
         if checkpoint_bytes is not None:
             self._stage_state(self._closed_count, checkpoint_bytes)
             self._flush()

@@ -82,9 +82,8 @@ class Merge:
 
     def offer(self, input_index: int, timestamp_ms: int, offset: int, key: bytes | None, value: bytes | None) -> None:
         """Buffer a fetched record. This clears the input's end mark, as more may follow."""
-        record = InputRecord(
-            timestamp_ms * _INPUT_COUNT + _RANK[input_index], timestamp_ms, input_index, offset, key, value
-        )
+        sort_key = timestamp_ms * _INPUT_COUNT + _RANK[input_index]
+        record = InputRecord(sort_key, timestamp_ms, input_index, offset, key, value)
         queue = self._queues[input_index]
         queue.records.append(record)
         queue.bytes += record.size

@@ -40,9 +40,8 @@ def find_copy_evidence(
         matching = [reply for reply in replies_by_key[call.key] if reply.incarnation == call.offset]
         if not matching:
             claimed = replies_by_key[call.key][0].incarnation
-            mismatches.setdefault(
-                call.key, f"the call at offset {call.offset} has an answer that names offset {claimed}"
-            )
+            evidence = f"the call at offset {call.offset} has an answer that names offset {claimed}"
+            mismatches.setdefault(call.key, evidence)
         elif all(reply.timestamp_ms < call.timestamp_ms for reply in matching):
             mismatches[call.key] = f"the call at offset {call.offset} was appended after its answer"
         else:

@@ -43,7 +43,7 @@ class PartialEntry(NamedTuple):
 
 
 EntriesByIncarnation = dict[int, SnapshotEntry]
-StartRestore = Callable[[list[PartialEntry], int], "Future[EntriesByIncarnation]"]
+StartRestore = Callable[[list[PartialEntry], int], Future[EntriesByIncarnation]]
 """Starts `read_entries` in the background for the given calls, up to the given seq."""
 
 
@@ -84,10 +84,8 @@ class SnapshotWriter:
         self._interval_bytes += transaction_bytes
         max_entries = min(len(self.index.entries), MAX_ENTRIES)
         interval = self._interval * max(1, max_entries // _ENTRIES_PER_INTERVAL)
-        if (
-            checkpoint.seq - self._interval_start_seq + self._interval_bytes // 1024 < interval
-            or available_bytes < MAX_HEADER_BYTES
-        ):
+        progress = checkpoint.seq - self._interval_start_seq + self._interval_bytes // 1024
+        if progress < interval or available_bytes < MAX_HEADER_BYTES:
             return None
         if self._partial_entries and not self._finish_restore(checkpoint.seq):
             return None
@@ -148,7 +146,8 @@ def read_entries(
     # 1. The last snapshot, and the decisions after it.
     newest = find_newest_snapshot(history, topic, decoder, Bounds(earliest, end))
     if newest is not None and newest.snapshot.seq <= until_seq:
-        restored = _make_empty_entries(partial_entries) if newest.snapshot.read_from_seq == newest.snapshot.seq else {}
+        lists_all_calls = newest.snapshot.read_from_seq == newest.snapshot.seq
+        restored = _make_empty_entries(partial_entries) if lists_all_calls else {}
         restored |= {entry.incarnation: entry for entry in newest.snapshot.entries}
         _add_marks(restored, read_decisions(partial_entries, newest.offset))
     # 2. For calls that it does not cover, seek to the time when they were opened.
@@ -166,9 +165,8 @@ def read_entries(
 
 
 def _make_empty_entries(partial_entries: list[PartialEntry]) -> EntriesByIncarnation:
-    return {
-        call.entry.incarnation: SnapshotEntry(call.entry.tool, call.entry.incarnation, []) for call in partial_entries
-    }
+    entries = (call.entry for call in partial_entries)
+    return {entry.incarnation: SnapshotEntry(entry.tool, entry.incarnation, []) for entry in entries}
 
 
 def _add_marks(entries: EntriesByIncarnation, decisions: Iterable[Decision]) -> set[int]:
@@ -203,7 +201,7 @@ class BackgroundRestores:
 
     def start(
         self, partition: int, partial_entries: list[PartialEntry], until_seq: int
-    ) -> "Future[EntriesByIncarnation]":
+    ) -> Future[EntriesByIncarnation]:
         """Start a restore, cancelling the partition's previous one."""
         if partition in self._stop_events:
             self._stop_events[partition].set()

@@ -21,13 +21,7 @@ from typing import TypeVar
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
 from epochfence.engine.table_catch_up import TableReplayer
-from epochfence.engine.table_topic import (
-    PROGRESS_EVERY,
-    LoadedTable,
-    ProgressCallback,
-    TableTopic,
-    startup_error,
-)
+from epochfence.engine.table_topic import PROGRESS_EVERY, LoadedTable, ProgressCallback, TableTopic, startup_error
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
@@ -112,6 +106,7 @@ class Recovery:
         self._partition_id = partition_id
         self._history = history
         self._topic_metadata = topic_metadata
+        self._decisions_topic = topic_metadata.decisions_topic
         self._parameters = parameters
         self._decoders = decoders
         self._output_decoder = output_decoder
@@ -122,16 +117,15 @@ class Recovery:
 
     def run(self) -> RecoveryResult:
         """Restore the partition. Raises LogError if the log is inconsistent, ClusterError if it is unreachable."""
-        bounds = self._history.bounds(self._topic_metadata.decisions_topic)
+        bounds = self._history.bounds(self._decisions_topic)
         last = self._find_last_sealed(bounds)
         if last is not None:
             self._require_known_rules(last)
         self._require_last_decisions(last)
         checkpoint = None if last is None else last.checkpoint
         if self._store is None:
-            recovered = self._validate_and_restore(
-                bounds, checkpoint, self._table_topic.load(trust_records=self._trust_table)
-            )
+            table = self._table_topic.load(trust_records=self._trust_table)
+            recovered = self._validate_and_restore(bounds, checkpoint, table)
         else:
             recovered = self._restore_from_store(self._store, bounds, checkpoint)
         logged_rules_version = 0 if last is None else last.rules_version
@@ -156,7 +150,7 @@ class Recovery:
         for start in iter_search_starts(bounds):
             seal: Seal[LogRecord] = Seal()
             last_record, sealed_runs, missing_seq = None, 0, None
-            for record in self._history.read(self._topic_metadata.decisions_topic, start, bounds.high_watermark):
+            for record in self._history.read(self._decisions_topic, start, bounds.high_watermark):
                 preview = self._decode_or_raise(record, self._output_decoder.peek)
                 if seal.add(record, preview.seq, preview.checkpoint):
                     last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing_seq
@@ -167,22 +161,18 @@ class Recovery:
                 if missing_seq is not None:
                     raise self._decision_gap_error(f"seq {missing_seq} is missing")
                 self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
-                return (
-                    None
-                    if last_record is None
-                    else self._decode_or_raise(last_record, self._output_decoder.decode_decision)
-                )
+                if last_record is None:
+                    return None
+                return self._decode_or_raise(last_record, self._output_decoder.decode_decision)
         return None
 
     def _require_last_decisions(self, last: Decision | None) -> None:
         """Raise LogError if the group's offsets refer to a later checkpoint than the last sealed one."""
         seq = 0 if last is None else last.seq
         if self._group_seq is not None and self._group_seq > seq:
-            raise self._startup_error(
-                self._topic_metadata.decisions_topic,
+            raise self._decisions_error(
                 f"the last sealed decision has seq {seq}, and the group's offsets were committed after seq "
-                f"{self._group_seq}: decisions were lost",
-                _RESTORE_HINT,
+                f"{self._group_seq}: decisions were lost"
             )
 
     def _require_first_decision(self, bounds: Bounds) -> None:
@@ -190,16 +180,14 @@ class Recovery:
         if bounds.earliest > 0:
             # The broker reports the oldest records as deleted, so a later seq is expected.
             return
-        record = next(iter(self._history.read(self._topic_metadata.decisions_topic, 0, bounds.high_watermark)), None)
+        record = next(iter(self._history.read(self._decisions_topic, 0, bounds.high_watermark)), None)
         if record is not None:
             first = self._decode_or_raise(record, self._output_decoder.peek)
             if first.seq != 1:
                 raise self._decision_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
 
     def _decision_gap_error(self, reason: str) -> LogError:
-        return self._startup_error(
-            self._topic_metadata.decisions_topic, reason, "`epochfence audit verify` names every place"
-        )
+        return self._decisions_error(reason, "`epochfence audit verify` names every place")
 
     def _decode_or_raise(self, record: LogRecord, decode: Callable[[bytes | None], _T]) -> _T:
         try:
@@ -208,8 +196,7 @@ class Recovery:
             raise self._invalid_decision_error(record.offset, error) from None
 
     def _invalid_decision_error(self, offset: int, reason: object) -> LogError:
-        return self._startup_error(
-            self._topic_metadata.decisions_topic,
+        return self._decisions_error(
             f"offset {offset} is no decision: {reason}",
             "only the processor may write there, so take this right away from all other programs",
         )
@@ -219,7 +206,9 @@ class Recovery:
 
         Raises LogError if the decisions directly after `base` were deleted.
         """
-        base_seq, first_seq = 0 if base is None else base.seq, None
+        base_seq = 0 if base is None else base.seq
+        first_seq = None
+        # Search backwards in growing windows, until one reaches back to `base_seq`.
         for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
             runs, first_seq = self._read_sealed_runs(start, bounds), None
             for run in runs:
@@ -236,14 +225,12 @@ class Recovery:
                 return None
         if first_seq != base_seq + 1:
             reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
-            raise self._startup_error(
-                self._topic_metadata.decisions_topic, f"{reason} {bounds.earliest}", _RESTORE_HINT
-            )
+            raise self._decisions_error(f"{reason} {bounds.earliest}")
         return self._read_sealed_runs(bounds.earliest, bounds)
 
     def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
         """Yield the sealed runs from offset `start`. The first one may be truncated."""
-        topic, end = self._topic_metadata.decisions_topic, bounds.high_watermark
+        topic, end = self._decisions_topic, bounds.high_watermark
         count, next_report_at = 0, 0
         for run in DecisionReader(self._history, topic, self._output_decoder).read_runs(Bounds(start, end)):
             last = run.decisions[-1]
@@ -278,9 +265,8 @@ class Recovery:
         state = recovered.state
         store.clear()
         if last is not None:
-            write_to_store(
-                store, TableChanges(LoadedTable(last, state.partition.calls, state.store).collect_records(), []), last
-            )
+            records = LoadedTable(last, state.partition.calls, state.store).collect_records()
+            write_to_store(store, TableChanges(records, []), last)
         state.partition.attach_closed_store(store)
         state.store = store
         return recovered
@@ -302,20 +288,19 @@ class Recovery:
         Table rows or committed offsets indicate a loss, unless a torn first transaction can explain them. Legacy
         offsets have no group seq, so for those it takes visible void decisions to assume a torn transaction.
         """
-        max_offset, is_same_topic = max(self._group_offsets, default=0), True
+        max_offset = max(self._group_offsets, default=0)
+        is_same_topic = True
         if base is not None:
-            name, topic_id = self._topic_metadata.decisions_topic, self._topic_metadata.decisions_topic_id
+            name, topic_id = self._decisions_topic, self._topic_metadata.decisions_topic_id
             is_same_topic = base.topic_ids(name)[name] == topic_id
         has_prior_state = base is not None or has_records or max_offset > 0
         may_be_torn = self._has_torn_tail or self._group_seq is not None
         if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
         table_end = f"seq {base.seq}" if base is not None else "an unknown seq"
-        raise self._startup_error(
-            self._topic_metadata.decisions_topic,
-            f"it has no decision, but epoch-table ends at {table_end} and the group has decided up to offset {max_offset}: "
-            "decisions were lost, or the topic was created again",
-            _RESTORE_HINT,
+        raise self._decisions_error(
+            f"it has no decision, but epoch-table ends at {table_end} and the group has decided up to offset "
+            f"{max_offset}: decisions were lost, or the topic was created again"
         )
 
     def _restore_from_table(self, table: LoadedTable, last: Checkpoint, bounds: Bounds) -> RecoveryResult:
@@ -324,11 +309,9 @@ class Recovery:
             return RecoveryResult(self._build_state(last, table), None)
         if base is not None and base.seq > last.seq and self._group_seq is None and not self._has_torn_tail:
             # Legacy offsets have no group seq, so a table that is ahead is the only evidence of lost decisions.
-            raise self._startup_error(
-                self._topic_metadata.decisions_topic,
+            raise self._decisions_error(
                 f"epoch-table ends at seq {base.seq}, and the last decision has seq {last.seq}, before offset "
-                f"{bounds.high_watermark}: decisions were lost",
-                _RESTORE_HINT,
+                f"{bounds.high_watermark}: decisions were lost"
             )
         runs = None if base is None or not self._trust_table else self._find_runs_after(base, bounds)
         if base is not None and runs is not None:
@@ -345,15 +328,14 @@ class Recovery:
 
     def _find_archive_cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
         """Return the oldest archive cut after which all decisions are still in the log."""
-        first = (
-            next(self._history.read(self._topic_metadata.decisions_topic, *bounds), None) if bounds.earliest else None
-        )
+        if bounds.earliest == 0:
+            return None
+        first = next(self._history.read(self._decisions_topic, *bounds), None)
         if first is None:
             return None
         min_seq = self._decode_or_raise(first, self._output_decoder.peek).seq - 1
-        cuts = read_cut_checkpoints(
-            self._history, self._topic_metadata, self._decoders[TIMEOUTS_INDEX], self._output_decoder
-        )
+        decode_timeout = self._decoders[TIMEOUTS_INDEX]
+        cuts = read_cut_checkpoints(self._history, self._topic_metadata, decode_timeout, self._output_decoder)
         return min((cut for cut in cuts if min_seq <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
 
     def _build_state(self, checkpoint: Checkpoint, table: LoadedTable) -> TaskState:
@@ -395,8 +377,7 @@ class Recovery:
 
     def _require_known_rules(self, last: Decision) -> None:
         if last.rules_version > RULES_VERSION:
-            raise self._startup_error(
-                self._topic_metadata.decisions_topic,
+            raise self._decisions_error(
                 f"seq {last.seq} was decided under rules_version {last.rules_version}, and this version of epochfence "
                 f"knows {RULES_VERSION}: a partition never goes back to older rules",
                 "run the newer version, as the other slots do",
@@ -405,10 +386,9 @@ class Recovery:
     def _require_same_topics(self, checkpoint: Checkpoint) -> None:
         topic_metadata = self._topic_metadata
         if checkpoint.partition_count != topic_metadata.partition_count:
-            raise self._startup_error(
-                topic_metadata.decisions_topic,
-                f"the topics have {topic_metadata.partition_count} partitions, and had {checkpoint.partition_count} when their "
-                "events were decided: calls now belong to other partitions",
+            raise self._decisions_error(
+                f"the topics have {topic_metadata.partition_count} partitions, and had {checkpoint.partition_count} "
+                "when their events were decided: calls now belong to other partitions",
                 "a partition count must never change: copy the calls into new topics",
             )
         expected_ids = checkpoint.topic_ids(topic_metadata.decisions_topic)
@@ -451,6 +431,9 @@ class Recovery:
                     f"up to offset {earliest - 1} are gone: they cannot be folded again",
                     _RESTORE_HINT,
                 )
+
+    def _decisions_error(self, reason: str, hint: str = _RESTORE_HINT) -> LogError:
+        return self._startup_error(self._decisions_topic, reason, hint)
 
     def _startup_error(self, topic: str, reason: str, hint: str, error_type: type[LogError] = LogError) -> LogError:
         return startup_error(topic, self._partition_id, reason, hint, error_type)

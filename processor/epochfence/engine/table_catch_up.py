@@ -53,7 +53,7 @@ class TableReplayer:
     ) -> None:
         self._cut_offset = None if cut is None else cut.inputs[0].next_offset
         self._partition_id = partition_id
-        self._topic_metadata = topic_metadata
+        self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
         self._state = state
         state.partition.attach_closed_store(state.store)
@@ -61,7 +61,7 @@ class TableReplayer:
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = InputCursors(history, topic_metadata.input_topics, bounds)
         inputs.next_offsets = state.next_offsets
-        self._walk = InputMatcher(partition_id, topic_metadata, inputs, decoders)
+        self._matcher = InputMatcher(partition_id, topic_metadata, inputs, decoders)
 
     def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
         """Replay the runs and return the ids of changed or expired calls. Raises LogError at the first difference."""
@@ -90,9 +90,8 @@ class TableReplayer:
         table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
         head = self._state.chain.compute_next_head()
         if partition.stream_time_ms != checkpoint.stream_time_ms:
-            raise self._divergence_error(
-                last, f"its stream time is {checkpoint.stream_time_ms}, the fold's is {partition.stream_time_ms}"
-            )
+            reason = f"its stream time is {checkpoint.stream_time_ms}, the fold's is {partition.stream_time_ms}"
+            raise self._divergence_error(last, reason)
         if head != checkpoint.chain:
             chain_name = "decisions" if head.decisions != checkpoint.chain.decisions else "inputs"
             raise self._divergence_error(last, f"the chain over {chain_name} breaks in the transaction that ends here")
@@ -136,7 +135,7 @@ class TableReplayer:
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
         """Replay a REPAIRED decision, which skips deleted input records up to the offset in `checkpoint`."""
-        input_index = self._walk.find_topic_index(logged.input)
+        input_index = self._matcher.find_topic_index(logged.input)
         if input_index is None:
             raise self._divergence_error(logged, f"it answers a record of {logged.input.topic}, which is not an input")
         start, end = self._state.next_offsets[input_index], checkpoint.inputs[input_index].next_offset
@@ -145,7 +144,7 @@ class TableReplayer:
         self._state.partition.rules_version = logged.rules_version
         replayed = self._state.partition.decide_repair(logged.input)
         self._require_equal(replayed, logged)
-        self._walk.inputs.skip_deleted(input_index, end - 1)
+        self._matcher.inputs.skip_deleted(input_index, end - 1)
 
     def _require_equal(self, replayed: Decision, logged: Decision) -> None:
         for name in _COMPARED_FIELDS:
@@ -155,7 +154,7 @@ class TableReplayer:
     def _read_input(self, logged: Decision) -> FoldInput:
         """Read the decision's input record, which must be the next one in its topic."""
         source = logged.input
-        search_result, fold_input, skipped = self._walk.match(logged)
+        search_result, fold_input, skipped = self._matcher.match(logged)
         if fold_input is None or skipped is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
             if fold_input is None:
                 actual = _MISSING_INPUT_TEXTS[search_result]
@@ -163,10 +162,8 @@ class TableReplayer:
                 actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:
                 actual = f"{skipped.record_count} records without a decision before it"
-            raise self._divergence_error(
-                logged,
-                f"it answers {source.topic}@{source.offset} at {source.timestamp_ms} ms, where the log has {actual}",
-            )
+            expected = f"{source.topic}@{source.offset} at {source.timestamp_ms} ms"
+            raise self._divergence_error(logged, f"it answers {expected}, where the log has {actual}")
         if logged.reason is Reason.UNDECODABLE:
             return fold_input._replace(call_id=logged.call_id)
         if fold_input.event is None:
@@ -176,6 +173,6 @@ class TableReplayer:
     def _divergence_error(self, logged: Decision, reason: str) -> LogError:
         source = logged.input
         return LogError(
-            f"{self._topic_metadata.decisions_topic}[{self._partition_id}] seq {logged.seq} (input {source.topic}@{source.offset}, call "
-            f"{logged.call_id!r}): {reason}. Nothing was written. `epochfence audit verify` shows more"
+            f"{self._decisions_topic}[{self._partition_id}] seq {logged.seq} (input {source.topic}@{source.offset}, "
+            f"call {logged.call_id!r}): {reason}. Nothing was written. `epochfence audit verify` shows more"
         )

@@ -86,11 +86,8 @@ class TableTopic:
         if errors_by_key:
             raise self._invalid_record_error(next(iter(errors_by_key.values())))
         try:
-            return LoadedTable(
-                None if checkpoint_bytes is None else self._output_decoder.decode_checkpoint(checkpoint_bytes),
-                open_records,
-                store,
-            )
+            checkpoint = None if checkpoint_bytes is None else self._output_decoder.decode_checkpoint(checkpoint_bytes)
+            return LoadedTable(checkpoint, open_records, store)
         except DecodeError as error:
             if not trust_records:
                 return LoadedTable(None, open_records, store)
@@ -130,11 +127,8 @@ class TableTopic:
             yield rows.pairs
 
     def _invalid_record_error(self, error: Exception) -> LogError:
-        bounds = self._history.bounds(self._topic)
-        reason = (
-            f"between offsets {bounds.earliest} and {bounds.high_watermark} is a value that is not a call record: "
-            f"{error}"
-        )
+        start, end = self._history.bounds(self._topic)
+        reason = f"between offsets {start} and {end} is a value that is not a call record: {error}"
         return startup_error(self._topic, self._partition, reason, REBUILD_HINT, TableFaultError)
 
     def is_up_to_date(self, last: Checkpoint) -> bool:

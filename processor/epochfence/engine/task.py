@@ -46,11 +46,7 @@ from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import RejectionKind, classify_rejection, count_rejections, is_sender_fault
 from epochfence.stories.repeated_undos import RepeatedUndoDetector
-from epochfence.wire.codec import (
-    DecisionEncoder,
-    EventDecoder,
-    fallback_call_id,
-)
+from epochfence.wire.codec import DecisionEncoder, EventDecoder, fallback_call_id
 from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -224,9 +220,9 @@ class PartitionTask:
             self._fused.begin_batch()
         byte_limit = self._backlog_bytes + available_bytes
         count = 0
-        while (
-            count < len(records) and self._backlog_bytes < byte_limit and self._decide_one(records[count], tail, sink)
-        ):
+        while count < len(records) and self._backlog_bytes < byte_limit:
+            if not self._decide_one(records[count], tail, sink):
+                break
             count += 1
         if count < len(records):
             self.merge.put_back(records[count:])
@@ -257,13 +253,8 @@ class PartitionTask:
 
     def _fold(self, record: InputRecord, event: Event | None) -> Decision:
         event_id = "" if event is None else event.event_id
-        source = Input(
-            self._topic_metadata.input_topics[record.input_index],
-            self.partition_id,
-            record.offset,
-            record.timestamp_ms,
-            event_id,
-        )
+        topic = self._topic_metadata.input_topics[record.input_index]
+        source = Input(topic, self.partition_id, record.offset, record.timestamp_ms, event_id)
         is_routed_correctly = is_in_partition(self.partition_id, record.key, self._topic_metadata.partition_count)
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
@@ -307,14 +298,12 @@ class PartitionTask:
 
         Only `epochfence repair` calls this, in a transaction that decides nothing else.
         """
-        source = Input(
-            self._topic_metadata.input_topics[input_index], self.partition_id, self._next_offsets[input_index], 0, ""
-        )
+        topic = self._topic_metadata.input_topics[input_index]
+        source = Input(topic, self.partition_id, self._next_offsets[input_index], 0, "")
         decision = self._partition.decide_repair(source)
         self._next_offsets[input_index] = to_offset
-        self._add_decision(
-            b"", self._encoder.encode_for_chain(decision), self._encoder.encode_trailer(now_ms, None), sink
-        )
+        body = self._encoder.encode_for_chain(decision)
+        self._add_decision(b"", body, self._encoder.encode_trailer(now_ms, None), sink)
 
     def configure(self, parameters: Parameters) -> None:
         """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
@@ -360,6 +349,7 @@ class PartitionTask:
         if self._snapshots is not None:
             self._snapshots.index.remove_expired(self._table_changes.expired)
             size = len(self._held_key) + len(self._held_body) + len(tail)
+            # Leave an eighth of the record size limit as a margin.
             available_bytes = max_decision_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
             snapshot = self._snapshots.build_header_if_due(checkpoint, self._unsealed_bytes + size, available_bytes)
         if snapshot is None:
@@ -373,11 +363,10 @@ class PartitionTask:
 
     def _build_checkpoint(self) -> Checkpoint:
         partition, topic_metadata = self._partition, self._topic_metadata
+        inputs = map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, self._next_offsets)
         return Checkpoint(
             seq=partition.seq,
-            inputs=tuple(
-                map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, self._next_offsets)
-            ),
+            inputs=tuple(inputs),
             decisions_topic_id=versioned_topic_id(topic_metadata.decisions_topic_id, partition.rules_version),
             partition_count=topic_metadata.partition_count,
             stream_time_ms=partition.stream_time_ms,

@@ -96,9 +96,8 @@ class TimeoutGate:
         if not timeouts or not uncertain_ends:
             return 0
         for input_index, end in ends.items():
-            self._add_barrier(
-                input_index, _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s), timeouts[0].offset
-            )
+            barrier = _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s)
+            self._add_barrier(input_index, barrier, timeouts[0].offset)
             self._resolve_barriers(input_index, end)
         expired = 0
         for timeout in timeouts:

@@ -113,8 +113,7 @@ class Watchdog:
                 continue
             due[call_id] = watched.record
         for call_id, record in due.items():
-            # A committed call's clean-up stays in flight when it runs out of epochs and escalates. Time it out only
-            # once.
+            # A committed call's clean-up stays in flight after its last epoch escalates. Time it out only once.
             if record.status is not Status.COMMITTED or record.live_epoch < record.max_epochs:
                 heapq.heappush(self._clock_heap, (now_s + self._grace_ms / 1000, call_id))
         return list(due.values())

@@ -45,11 +45,8 @@ def find_open_call_dependencies(
             partition = partition_for_key(table_key.removeprefix(to_table_key("")).encode(), partition_count)
             for _, value, _ in log.query_table(partition, '"key" = ?', table_key.encode()):
                 table[table_key] = decoder.decode_record(value)
-    return [
-        dependency
-        for dependency in retention_needs.find_retention_needs(open_calls, table, retention_ms)
-        if dependency.since_ms < cutoff_ms
-    ]
+    needs = retention_needs.find_retention_needs(open_calls, table, retention_ms)
+    return [need for need in needs if need.since_ms < cutoff_ms]
 
 
 def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> int:
@@ -60,7 +57,8 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
     - a call or ledger that is newer than its closing time suggests, because stream time stalls after a clock jump
     - a closed call or ledger that an open call depends on
     """
-    limits_ms, condition = [cutoff_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
+    limits_ms = [cutoff_ms]
+    condition = "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
     limits_ms += [dependency.since_ms for dependency in find_open_call_dependencies(log, decoder, cutoff_ms)]
     for partition in range(log.topic_metadata.partition_count):
         for key, value, closed_at_ms in log.query_table(partition, condition, cutoff_ms):
@@ -73,10 +71,8 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
 
 def find_batch_cutoff_ms(log: LogFile, before_ms: int) -> int:
     """Return a cutoff, at most `before_ms`, that expires few enough calls for one transaction."""
-    limits_ms = (
-        log.read_nth_close_time(partition, _EXPIRE_BATCH_SIZE)
-        for partition in range(log.topic_metadata.partition_count)
-    )
+    partitions = range(log.topic_metadata.partition_count)
+    limits_ms = (log.read_nth_close_time(partition, _EXPIRE_BATCH_SIZE) for partition in partitions)
     return min([before_ms, *(time_ms + 1 for time_ms in limits_ms if time_ms is not None)])
 
 
@@ -98,9 +94,8 @@ def truncate_partition(
             ):
                 raise LogError(f"{folder} does not have the decisions of partition {number}. Nothing was deleted")
             ends = [*(position.next_offset for position in checkpoint.inputs), to]
-            log.drop_before(
-                number, dict(zip(PACKED_TOPICS, ends, strict=True)), _make_retention_filter(log, decoder, number)
-            )
+            is_needed = _make_retention_filter(log, decoder, number)
+            log.drop_before(number, dict(zip(PACKED_TOPICS, ends, strict=True)), is_needed)
             log.set_metadata(archived_checkpoint_key(number), encode_checkpoint(checkpoint).hex())
         log.set_metadata(ARCHIVE_DIRECTORY_KEY, folder)
     return ArchiveCommandResult(False)
@@ -109,11 +104,13 @@ def truncate_partition(
 def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> ArchiveCommandResult:
     """Delete one batch of unneeded retained records from offset `start`. The result is the offset to resume at."""
     with log.transaction():
-        is_needed, count, unneeded_offsets = _make_retention_filter(log, decoder, number), 0, []
+        is_needed = _make_retention_filter(log, decoder, number)
+        count, unneeded_offsets = 0, []
         for row in log.read_rows(topic, number, start, log.start_offset(topic, number)):
-            count, start = count + 1, row[0] + 1
+            offset = row[0]
+            count, start = count + 1, offset + 1
             if not is_needed(topic, row):
-                unneeded_offsets.append(row[0])
+                unneeded_offsets.append(offset)
             if count == _SWEEP_BATCH_SIZE:
                 break
         log.delete_retained(topic, number, unneeded_offsets)
@@ -124,13 +121,14 @@ def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int)
     """Return a predicate for rows to retain: all records of calls in the table, and the entries of ledgers in it."""
 
     def is_needed(topic: str, row: Row) -> bool:
-        key = row[2] or b""
+        _, _, key, value = row
+        key = key or b""
         if log.is_in_table(partition, key):
             return True
         if topic != "decisions" or not key.startswith(_LEDGER_KEY_PREFIX):
             return False
         ledger_rows = log.query_table(partition, '"key" = ?', to_table_key("").encode() + key)
-        response = parse_ledger_response(decoder.decode_decision(row[3])) if ledger_rows else None
+        response = parse_ledger_response(decoder.decode_decision(value)) if ledger_rows else None
         if response is None or response.body is None:
             return False
         ledger = to_ledger_state(decoder.decode_record(ledger_rows[0][1]))

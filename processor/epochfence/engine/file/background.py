@@ -43,7 +43,7 @@ class _ErrorFile:
         """Do nothing, because nothing is buffered."""
 
 
-def run_in_background(path: str, lock_fd: int, options: str) -> None:
+def run_in_background(path: str, lock_fd: int, options_json: str) -> None:
     """Run the processor until it is idle or receives a stop signal."""
     log_path = Path(path)
     configure_logs_lazily(WARNING, _ErrorFile(log_path.with_name(f"{log_path.name}-processor.log")))
@@ -62,15 +62,9 @@ def run_in_background(path: str, lock_fd: int, options: str) -> None:
             os.close(devnull)
 
     try:
-        processor_lock = ProcessorLock(log_path, lock_fd)
-        run_file_processor(
-            log_path,
-            processor_lock,
-            ProcessorOptions.from_json(options),
-            lambda _: report_startup(READY),
-            should_stop,
-            IDLE_TIMEOUT_S,
-        )
+        lock = ProcessorLock(log_path, lock_fd)
+        options = ProcessorOptions.from_json(options_json)
+        run_file_processor(log_path, lock, options, lambda _: report_startup(READY), should_stop, IDLE_TIMEOUT_S)
     except EpochfenceError as error:
         if has_reported:
             log.error("the processor has ended", why=str(error))

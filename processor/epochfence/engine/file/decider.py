@@ -27,7 +27,6 @@ from epochfence.protocol.ledgers import MIN_LEDGER_RULES_VERSION
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_for_key
-from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 log = Logger()
 
@@ -116,19 +115,16 @@ class Decider:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         acks: list[AppendAck] = []
         partition_count = self.topic_metadata.partition_count
-        touched = {
-            item_id: self._partitions[item_id]
-            for item_id in {partition_for_key(event.key, partition_count) for event in events}
-        }
+        partition_ids = {partition_for_key(event.key, partition_count) for event in events}
+        touched = [self._partitions[partition] for partition in partition_ids]
 
         def append_events(now_ms: int) -> None:
-            for item_id, input_index, key, value in events:
+            for request_id, input_index, key, value in events:
                 partition = partition_for_key(key, partition_count)
-                acks.append(
-                    AppendAck(item_id, partition, touched[partition].append_event(input_index, key, value, now_ms))
-                )
+                offset = self._partitions[partition].append_event(input_index, key, value, now_ms)
+                acks.append(AppendAck(request_id, partition, offset))
 
-        return BatchResult(acks, self._run_transaction(list(touched.values()), append_events))
+        return BatchResult(acks, self._run_transaction(touched, append_events))
 
     def _run_transaction(
         self, partitions: list[FilePartition], append_events: Callable[[int], object]
@@ -155,7 +151,7 @@ class Decider:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def run_archive_command(self, command: bytes, value: bytes) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
-        """Run a command from log/file/archive_commands.py with the JSON arguments in `value`. Also return its decisions."""
+        """Run a command of log/file/archive_commands.py. `value` has its JSON arguments."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         arguments = json.loads(value)
@@ -167,10 +163,10 @@ class Decider:
             return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
         if command == archive_commands.SHRINK:
             return ArchiveCommandResult(self._log.shrink()), []
-        if command in (archive_commands.VACUUM, archive_commands.TRUNCATE_WAL):
-            return ArchiveCommandResult(
-                not (self._log.vacuum() if command == archive_commands.VACUUM else self._log.truncate_wal())
-            ), []
+        if command == archive_commands.VACUUM:
+            return ArchiveCommandResult(has_more=not self._log.vacuum()), []
+        if command == archive_commands.TRUNCATE_WAL:
+            return ArchiveCommandResult(has_more=not self._log.truncate_wal()), []
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
     def _expire_calls(
@@ -199,9 +195,8 @@ class Decider:
                 self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
                 self._saved_jump = self._clock.pending_jump
                 for partition in self._partitions:
-                    shortened = configured._replace(
-                        retention_ms=max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
-                    )
+                    retention_ms = max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
+                    shortened = configured._replace(retention_ms=retention_ms)
                     for parameters in (configured if has_fixed_retention else shortened, configured):
                         partition.configure(parameters)
                         partition.append_event(*self._build_noop_query(partition.partition_id, now_ms), now_ms)
@@ -220,21 +215,15 @@ class Decider:
     @property
     def next_due_s(self) -> float | None:
         """The monotonic time at which the next watchdog timeout may be due."""
-        return min(
-            (due_s for partition in self._partitions if (due_s := partition.next_due_s) is not None), default=None
-        )
+        times_s = (partition.next_due_s for partition in self._partitions)
+        return min((due_s for due_s in times_s if due_s is not None), default=None)
 
     def poll_timeouts(self) -> list[EventToAppend]:
         """Return the watchdog's Timeout events for overdue calls."""
         now_ms = wall_clock_ms()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
         events = [event for partition in self._partitions for event in partition.poll_timeouts(now_ms, steady_ms)]
-        return [
-            EventToAppend(
-                0, INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event)
-            )
-            for event in events
-        ]
+        return [EventToAppend(0, TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event)) for event in events]
 
     def close(self) -> None:
         with translate_file_errors(self._path):

@@ -56,9 +56,9 @@ class FilePartition:
         # `recovered.rewrite` can be ignored: the table is also the store, which recovery has already updated.
         self._task = PartitionTask(partition_id, log.topic_metadata, parameters, decoders, recovered.state)
         self._decisions_end = log.end_offset("decisions", partition_id)
-        self._watchdog = (
-            None if grace_ms is None else Watchdog(grace_ms, self._task.unfinished_records, time.monotonic())
-        )
+        self._watchdog: Watchdog | None = None
+        if grace_ms is not None:
+            self._watchdog = Watchdog(grace_ms, self._task.unfinished_records, time.monotonic())
 
     def catch_up(self, now_ms: int) -> None:
         """Decide any stored events without a decision. Only another program can have written such events."""
@@ -104,6 +104,7 @@ class FilePartition:
                 self._log.append(INPUT_TOPICS[input_index], self.partition_id, rows)
         if self._task.has_uncommitted:
             self._task.seal(max(steady_ms, self._task.stream_time_ms), self)
+        # A row is a DecisionRecord without its first field, the partition.
         self._log.append("decisions", self.partition_id, [decision[1:] for decision in self._decisions])
         self._pack_if_due()
         return self._decisions

@@ -38,16 +38,15 @@ def run_file_processor(
     try:
         decider = Decider(path, options.prefix, options.parameters, options.watchdog_grace_ms)
         try:
-            with _serve_metrics_if_enabled(
-                decider, options, should_stop, required=idle_timeout_s is None
-            ) as instrumented_should_stop:
+            is_foreground = idle_timeout_s is None
+            with _serve_metrics_if_enabled(decider, options, should_stop, required=is_foreground) as check_stop:
                 server = Server(decider, path, idle_timeout_s)
                 try:
                     on_ready(tuple(range(decider.topic_metadata.partition_count)))
                 except BaseException:
                     server.close()
                     raise
-                server.run(instrumented_should_stop)
+                server.run(check_stop)
         finally:
             decider.close()
     finally:

@@ -37,9 +37,8 @@ class FileTable:
         return self._decoder.decode_checkpoint(rows[0][1]) if rows else None
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
-        for _, value, _ in self._log.query_table(
-            self._partition, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
-        ):
+        is_open_call = 'closed_at_ms IS NULL AND "key" != ?'
+        for _, value, _ in self._log.query_table(self._partition, is_open_call, CHECKPOINT_KEY):
             yield self._decoder.decode_record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
@@ -60,10 +59,8 @@ class FileTable:
             latest_by_key.pop(key, None)
             latest_by_key[key] = value
         self.clear()
-        self._write(
-            [parse_table_row(key, value, self._decoder) for key, value in latest_by_key.items() if value is not None],
-            [],
-        )
+        live_rows = ((key, value) for key, value in latest_by_key.items() if value is not None)
+        self._write([parse_table_row(key, value, self._decoder) for key, value in live_rows], deleted_keys=[])
         self.closed_count = self._log.count_closed(self._partition)
 
     def get_record(self, call_id: str) -> CallRecord | None:
@@ -85,14 +82,10 @@ class FileTable:
 
         `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
         """
-        written = [
-            _to_table_row(record, row[1] or b"")
-            for record, row in zip(table_changes.changed.values(), rows[1:], strict=False)
-        ]
-        self._write(
-            [*written, TableRow(CHECKPOINT_KEY, rows[-1][1] or b"")],
-            [call_id.encode() for call_id in table_changes.expired],
-        )
+        _tombstone, *values, checkpoint = (value or b"" for _, value in rows)
+        written = list(map(_to_table_row, table_changes.changed.values(), values))
+        expired_keys = [call_id.encode() for call_id in table_changes.expired]
+        self._write([*written, TableRow(CHECKPOINT_KEY, checkpoint)], expired_keys)
         self._closed_delta += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
         self._closed_delta -= len(self._loaded_ids & {*table_changes.changed, *table_changes.expired})
 
@@ -135,6 +128,5 @@ def _to_table_row(record: CallRecord, value: bytes) -> TableRow:
     # To save space, a closed call's row can refer to the arguments in its ToolCall, at offset `incarnation`.
     can_reference_event = is_closed and record.incarnation is not None and record.arguments
     opening_event = (record.incarnation or 0, record.arguments or b"") if can_reference_event else None
-    return TableRow(
-        record.call_id.encode(), value, record.closed_at_ms, is_closed and has_lingering_effect(record), opening_event
-    )
+    is_lingering = is_closed and has_lingering_effect(record)
+    return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_lingering, opening_event)

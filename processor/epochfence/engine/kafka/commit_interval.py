@@ -21,7 +21,6 @@ class CommitInterval(NamedTuple):
 
 
 def compute_commit_interval(commit_interval_ms: int, transaction_timeout_ms: int) -> CommitInterval:
-    backlog_ms = min(
-        _BACKLOG_FACTOR * commit_interval_ms, _MAX_INTERVAL_MS, _MAX_TIMEOUT_FRACTION * transaction_timeout_ms
-    )
+    limit_ms = min(_MAX_INTERVAL_MS, _MAX_TIMEOUT_FRACTION * transaction_timeout_ms)
+    backlog_ms = min(_BACKLOG_FACTOR * commit_interval_ms, limit_ms)
     return CommitInterval(commit_interval_ms / 1000, max(commit_interval_ms, backlog_ms) / 1000)

@@ -203,9 +203,8 @@ class Fetcher:
             elif task is not None:
                 input_index = self._index_by_topic[message.topic() or ""]
                 if not rewound or (input_index, partition) not in rewound:
-                    task.merge.offer(
-                        input_index, message.timestamp()[1], message.offset() or 0, message.key(), message.value()
-                    )
+                    timestamp_ms = message.timestamp()[1]
+                    task.merge.offer(input_index, timestamp_ms, message.offset() or 0, message.key(), message.value())
 
     def _handle_error(self, task: PartitionTask | None, message: Message) -> set[InputKey]:
         """Handle an error event: ignore it, raise, or seek back to retry. Return the rewound input, if any."""
@@ -257,9 +256,12 @@ class Fetcher:
                 ends[input_index] = InputEnd(fetched_to, high_watermark)
         return ends
 
+    def _get_cached_high_watermark(self, input_key: InputKey) -> int:
+        return self._consumer.get_watermark_offsets(self._to_topic_partition(input_key), cached=True)[1]
+
     def _update_high_watermark(self, input_key: InputKey) -> int:
         """Return the highest value seen, because a failed fetch reports -1 and a new leader may report an old one."""
-        reported: int = self._consumer.get_watermark_offsets(self._to_topic_partition(input_key), cached=True)[1]
+        reported = self._get_cached_high_watermark(input_key)
         highest = self._high_watermarks[input_key] = max(reported, self._high_watermarks.get(input_key, -1))
         return highest
 
@@ -268,9 +270,8 @@ class Fetcher:
         input_index = input_key[0]
         suspect = self._get_suspect_end(task, input_key)
         if suspect is not None:
-            is_hidden_reply = (
-                input_index in REPLY_INPUTS and self._drained_at_s - suspect.since_s > _SUSPECT_REPLY_WAIT_S
-            )
+            drained_after_s = self._drained_at_s - suspect.since_s
+            is_hidden_reply = input_index in REPLY_INPUTS and drained_after_s > _SUSPECT_REPLY_WAIT_S
             if is_hidden_reply or now_s - suspect.since_s > SUSPECT_END_WAIT_S:
                 task.merge.mark_end(input_index)
         elif task.merge.is_end_marked(input_index):
@@ -286,15 +287,12 @@ class Fetcher:
         """Return the inputs with a suspect end. `since_s` is when this method first reported that offset."""
         hidden: dict[InputKey, HiddenInput] = {}
         for input_key in self._suspect_ends:
-            input_index, task = input_key[0], tasks[input_key[1]]
+            input_index, partition = input_key
+            task = tasks[partition]
             if self._get_suspect_end(task, input_key) is None:
                 continue
-            current = HiddenInput(
-                self._topics[input_index],
-                task.partition_id,
-                self._get_fetched_offset(task, input_index),
-                time.monotonic(),
-            )
+            offset = self._get_fetched_offset(task, input_index)
+            current = HiddenInput(self._topics[input_index], task.partition_id, offset, time.monotonic())
             previous = self._hidden.get(input_key, current)
             hidden[input_key] = previous if previous.offset == current.offset else current
         self._hidden = hidden
@@ -309,23 +307,24 @@ class Fetcher:
         if now_s - since_s <= _FETCH_STALL_S:
             return
         position = self._to_topic_partition(key)
+        topic, partition = position.topic, position.partition
         self._stalled_since_s.pop(key)
         try:
             # A read_committed consumer gets the last stable offset. Later records are in an open transaction and cannot
             # arrive yet. If the cluster does not answer, keep waiting.
             stable_offset = self._consumer.get_watermark_offsets(position, _REQUEST_TIMEOUT_S, cached=False)[1]
         except KafkaException as error:
-            log.warning("waiting for the cluster", topic=position.topic, partition=key[1], why=error.args[0].str())
+            log.warning("waiting for the cluster", topic=topic, partition=partition, why=error.args[0].str())
             return
         if stable_offset <= fetched_to:
             return
         position.offset = fetched_to
         if probe_readable(self._reader_config, position):
-            raise ClusterError(f"{position.topic}[{key[1]}] is not fetched any more. A new start fetches it")
+            raise ClusterError(f"{topic}[{partition}] is not fetched any more. A new start fetches it")
         raise PartitionFaultError(
-            key[1],
-            f"{position.topic}[{key[1]}]: there are records up to offset {stable_offset}, but none from offset {fetched_to} on "
-            f"could be read for {_FETCH_STALL_S:.0f} s: a batch there may be damaged. Nothing was skipped",
+            partition,
+            f"{topic}[{partition}]: there are records up to offset {stable_offset}, but none from offset {fetched_to} "
+            f"on could be read for {_FETCH_STALL_S:.0f} s: a batch there may be damaged. Nothing was skipped",
         )
 
     def _request_fresh_eofs(self, tasks: Tasks) -> None:
@@ -343,9 +342,8 @@ class Fetcher:
                 try:
                     self._consumer.seek(position)
                 except KafkaException as error:
-                    log.warning(
-                        "an end could not be asked for again", partition=task.partition_id, why=error.args[0].str()
-                    )
+                    reason = error.args[0].str()
+                    log.warning("an end could not be asked for again", partition=task.partition_id, why=reason)
                     continue
                 task.merge.clear_end(input_index)
                 self._eof_requested_at_s[input_key] = self._fetched_at_s
@@ -358,7 +356,7 @@ class Fetcher:
         """
         if task.merge.is_end_marked(input_key[0]) or self._get_suspect_end(task, input_key) is not None:
             return True
-        high_watermark: int = self._consumer.get_watermark_offsets(self._to_topic_partition(input_key), cached=True)[1]
+        high_watermark = self._get_cached_high_watermark(input_key)
         return task.merge.get_position(input_key[0]) == high_watermark
 
     def get_decided_offsets(self, tasks: Tasks) -> dict[tuple[str, int], int]:
@@ -369,7 +367,7 @@ class Fetcher:
         offsets: dict[tuple[str, int], int] = {}
         for task in tasks.values():
             for input_index, offset in enumerate(task.committed_offsets):
-                if not task.has_uncommitted and not task.merge.get_buffer_size(input_index)[0]:
+                if not task.has_uncommitted and not task.merge.get_records(input_index):
                     offset = max(offset, self._eof_offsets.get((input_index, task.partition_id), 0))
                 offsets[self._topics[input_index], task.partition_id] = offset
         return offsets
@@ -378,12 +376,9 @@ class Fetcher:
         """Estimate the partition's undecided records from the cached high watermarks."""
         undecided = 0
         for input_index in range(len(self._topics)):
-            high_watermark: int = self._consumer.get_watermark_offsets(
-                self._to_topic_partition((input_index, task.partition_id)), cached=True
-            )[1]
-            undecided += task.merge.get_buffer_size(input_index)[0] + max(
-                0, high_watermark - self._get_fetched_offset(task, input_index)
-            )
+            high_watermark = self._get_cached_high_watermark((input_index, task.partition_id))
+            unfetched = max(0, high_watermark - self._get_fetched_offset(task, input_index))
+            undecided += len(task.merge.get_records(input_index)) + unfetched
         return undecided
 
     # ---- back-pressure --------------------------------------------------------------------------------------------

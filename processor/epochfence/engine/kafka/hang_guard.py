@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.text.printable import printable
@@ -17,8 +18,9 @@ from epochfence.text.printable import printable
 _CHECK_INTERVAL_S = 1.0
 
 
-def _always_live() -> None:
-    return None
+class _TimedStep(NamedTuple):
+    description: str
+    deadline_s: float
 
 
 class HangGuard:
@@ -27,12 +29,11 @@ class HangGuard:
     `check_liveness` returns a description of any other problem that should end the process, or None.
     """
 
-    def __init__(self, check_liveness: Callable[[], str | None] = _always_live) -> None:
+    def __init__(self, check_liveness: Callable[[], str | None] = lambda: None) -> None:
         self._check_liveness = check_liveness
         self.failure: EpochfenceError | None = None
         """The error that the process is already exiting with. It is reported if the cleanup hangs."""
-        self._current_step: tuple[str, float] | None = None
-        """(description, monotonic deadline)."""
+        self._current_step: _TimedStep | None = None
         self._thread: threading.Thread | None = None
         self._stop_event = threading.Event()
 
@@ -50,7 +51,7 @@ class HangGuard:
     def limit(self, step: str, timeout_s: float) -> Iterator[None]:
         """Exit the process if the block exceeds `timeout_s`. `step` completes the message "could not …"."""
         self.start()
-        outer_step, self._current_step = self._current_step, (step, time.monotonic() + timeout_s)
+        outer_step, self._current_step = self._current_step, _TimedStep(step, time.monotonic() + timeout_s)
         try:
             yield
         finally:
@@ -68,9 +69,9 @@ class HangGuard:
 
     def _check_deadline(self) -> str | None:
         current_step = self._current_step
-        if current_step is None or time.monotonic() <= current_step[1]:
+        if current_step is None or time.monotonic() <= current_step.deadline_s:
             return None
-        return f"could not {current_step[0]}: librdkafka has not returned within its time limit"
+        return f"could not {current_step.description}: librdkafka has not returned within its time limit"
 
 
 def _exit_with_error(error: EpochfenceError) -> None:

@@ -58,9 +58,7 @@ class LeaderEndPoller(threading.Thread):
 
     def set_partitions(self, partitions: Iterable[int], now_s: float) -> None:
         """Poll these partitions from now on. For a new one, the consumer's own end offset is trusted at first."""
-        topic_partitions = [
-            (self._topics[input_index], partition) for partition in partitions for input_index in REPLY_INPUTS
-        ]
+        topic_partitions = [(self._topics[index], partition) for partition in partitions for index in REPLY_INPUTS]
         for key in set(topic_partitions).difference(self._topic_partitions):
             self._watermarks[key] = _LeaderWatermark(0, now_s + WATERMARK_TTL_S)
         self._topic_partitions = topic_partitions
@@ -98,8 +96,7 @@ class LeaderEndPoller(threading.Thread):
     def _fetch_watermarks(self, *, separately: bool) -> None:
         """Update `_watermarks`. Raises ClusterError if any partition fails.
 
-        A request waits for its slowest leader. `separately` sends one per partition, so that the others are not
-        delayed.
+        A request waits for its slowest leader. `separately` sends one per partition, to isolate that delay.
         """
         topic_partitions = self._topic_partitions
         if not topic_partitions:

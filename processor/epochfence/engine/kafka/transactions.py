@@ -73,15 +73,8 @@ _ABORT_TIMEOUT_S: Final = 1.0
 """An abort usually takes milliseconds. If it times out, the replacement producer ends the transaction."""
 
 _FENCED_CODES: Final = frozenset(
-    {
-        KafkaError._FENCED,
-        KafkaError.FENCED_INSTANCE_ID,
-        KafkaError.INVALID_PRODUCER_EPOCH,
-        KafkaError.PRODUCER_FENCED,
-    }
+    {KafkaError._FENCED, KafkaError.FENCED_INSTANCE_ID, KafkaError.INVALID_PRODUCER_EPOCH, KafkaError.PRODUCER_FENCED}
 )
-
-
 _TOO_LARGE_CODES: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
 # librdkafka's message for a connection that failed before any request.
@@ -232,9 +225,8 @@ class Transactions:
         overrides = {"transaction.timeout.ms": self._extended_timeout_ms} if self._is_extended else {}
         # Avoid a reference cycle with the producer, or the garbage collector would destroy it in an arbitrary thread.
         on_throttle = partial(_notify_throttle, self.throttle_listeners)
-        self._producer = self._open_producer(
-            {**self._config, **overrides, "logger": self._connection_watch, "throttle_cb": on_throttle}
-        )
+        callbacks = {"logger": self._connection_watch, "throttle_cb": on_throttle}
+        self._producer = self._open_producer({**self._config, **overrides, **callbacks})
 
     def _replace_producer(self, reason: str) -> None:
         """Switch to a new producer, which fences the old one's delayed requests."""
@@ -265,9 +257,8 @@ class Transactions:
     def _flag_if_slow(self, started_at: float) -> None:
         elapsed_s = time.monotonic() - started_at
         if elapsed_s > self._retry_risk_s and not self._is_extended:
-            self._connection_watch.replace_reason = (
-                self._connection_watch.replace_reason or f"a request may have been sent twice in {elapsed_s:.1f} s"
-            )
+            watch = self._connection_watch
+            watch.replace_reason = watch.replace_reason or f"a request may have been sent twice in {elapsed_s:.1f} s"
 
     def _abort_and_extend(self) -> None:
         """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout.
@@ -305,11 +296,10 @@ class Transactions:
             self._buffer.append((topic, partition, key, value, snapshot))
             if len(self._buffer) > _BUFFER_MAX_RECORDS or self.size_bytes > _BUFFER_MAX_BYTES:
                 self._begin()
-                offsets, group_metadata = (
-                    ([], None) if self.get_offsets_and_group is None else self.get_offsets_and_group()
-                )
-                if offsets:
-                    self._send_offsets(offsets, group_metadata)
+                if self.get_offsets_and_group is not None:
+                    offsets, group_metadata = self.get_offsets_and_group()
+                    if offsets:
+                        self._send_offsets(offsets, group_metadata)
                 self._send_buffered()
 
     def _begin(self) -> None:
@@ -371,8 +361,7 @@ class Transactions:
         """Commit with the input offsets. With `offsets_may_lag`, any sent by `begin_with_offsets` are enough.
 
         What the caller must do on an error:
-        - TransactionAbortedError: roll back, and check the partitions against the log, which may have the commit
-          anyway.
+        - TransactionAbortedError: roll back, and check the partitions against the log, which may still have the commit.
         - RecordTooLargeError: call `abort` first.
         - FencedError, ClusterError: exit the process.
         """
@@ -441,8 +430,7 @@ class Transactions:
 
     def _handle_failure(self, step: str, exception: KafkaException) -> NoReturn:
         """Abort after any error, because only the log shows whether the transaction was committed."""
-        # Drop the traceback, which references the worker: confluent-kafka 2.16 leaks the exception if the abort is
-        # fatal.
+        # Drop the traceback, which references the worker: confluent-kafka 2.16 leaks the exception on a fatal abort.
         error: KafkaError = exception.with_traceback(None).args[0]
         if error.code() in _FENCED_CODES:
             self._reset_transaction()  # another process may have the id, so abort nothing
@@ -462,9 +450,8 @@ class Transactions:
             reason = f"{reason}; a quota of the cluster throttles this producer"
             if not self._is_extended:
                 self._is_extended_for_quota = True
-                self._extend_timeout(
-                    partial(self._replace_producer, "the next transaction gets more time under the quota")
-                )
+                replace_reason = "the next transaction gets more time under the quota"
+                self._extend_timeout(partial(self._replace_producer, replace_reason))
         raise fatal_error or TransactionAbortedError(f"{step}: {reason}")
 
     def abort(self) -> None:

@@ -36,13 +36,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_waterm
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
-from epochfence.wire.codec import (
-    CHECKPOINT_KEY,
-    OutputDecoder,
-    SchemaLookup,
-    build_event_decoders,
-    encode_checkpoint,
-)
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup, build_event_decoders, encode_checkpoint
 from epochfence.wire.errors import DecodeError
 
 log = Logger()
@@ -121,9 +115,8 @@ def parse_group_position(
     positions = [by_topic[topic] for topic in topic_metadata.input_topics if topic in by_topic]
     offsets = {position.topic: max(position.offset, 0) for position in positions}
     checkpoint_seqs = [seq for position in positions if (seq := parse_metadata_seq(position.metadata)) is not None]
-    return GroupPosition(
-        tuple(offsets.get(topic, 0) for topic in topic_metadata.input_topics), max(checkpoint_seqs, default=None)
-    )
+    ordered_offsets = tuple(offsets.get(topic, 0) for topic in topic_metadata.input_topics)
+    return GroupPosition(ordered_offsets, max(checkpoint_seqs, default=None))
 
 
 class Restorer:
@@ -144,7 +137,7 @@ class Restorer:
         open_store: Callable[[int], StoredTable | None] = lambda partition: None,
         snapshot_restores: BackgroundRestores | None = None,
     ) -> None:
-        self._topic_metadata = topic_metadata
+        self._topics = topic_metadata
         self._output_topics = (topic_metadata.decisions_topic, topic_metadata.table_topic)
         self._parameters = parameters
         self._decoders = build_event_decoders(schema_lookup)
@@ -171,12 +164,10 @@ class Restorer:
         Raises LogError, ClusterError, FencedError, UsageError or Stopped.
         """
         self._require_colocated_inputs(assigned)
-        partitions = get_owned_partitions(self._topic_metadata, assigned)
+        partitions = get_owned_partitions(self._topics, assigned)
         self._metrics.on_assigned(partitions)
-        tasks = self._find_reusable(
-            {partition: previous_tasks[partition] for partition in partitions if partition in previous_tasks}
-        )
-        previous_tasks.clear()
+        tasks = self._find_reusable({key: previous_tasks[key] for key in partitions if key in previous_tasks})
+        previous_tasks.clear()  # free the other tasks before restoring new ones
         if self._snapshot_restores is not None:
             self._snapshot_restores.stop(exclude=tasks)
         if not tasks or not self._can_resume_restore(partitions):
@@ -200,9 +191,8 @@ class Restorer:
         for partition, task in tasks.items():
             if (positions[partition].checkpoint_seq or 0) > task.seq:
                 continue  # another worker has committed, even if `decisions` has lost that
-            if ends_with_last_commit(
-                task, last_decisions.get(partition), last_rows.get(partition), self._output_decoder
-            ):
+            last_decision, last_row = last_decisions.get(partition), last_rows.get(partition)
+            if ends_with_last_commit(task, last_decision, last_row, self._output_decoder):
                 reusable[partition] = task
                 self._metrics.on_restored(partition)
                 log.info("kept", partition=partition, seq=task.seq, calls=task.call_count)
@@ -218,13 +208,10 @@ class Restorer:
 
     def _can_resume_restore(self, partitions: list[int]) -> bool:
         """Whether the partition whose restore this rebalance interrupted is still assigned and unchanged."""
-        if (
-            self._active_restore is None
-            or not self._active_restore.output_ends
-            or self._active_restore.partition not in partitions
-        ):
+        active = self._active_restore
+        if active is None or not active.output_ends or active.partition not in partitions:
             return False
-        partition, ends = self._active_restore
+        partition, ends = active
         self._wait_for_group_offsets([partition])
         return fetch_high_watermarks(self._admin, self._output_topics, [partition]) == ends
 
@@ -233,7 +220,7 @@ class Restorer:
 
         OFFSET_END would not do, because librdkafka resolves it in the background, which races with the later seek.
         """
-        ends = fetch_high_watermarks(self._admin, self._topic_metadata.input_topics, gained)
+        ends = fetch_high_watermarks(self._admin, self._topics.input_topics, gained)
         return [TopicPartition(topic, partition, offset) for (topic, partition), offset in ends.items()]
 
     def restore_gained(
@@ -251,9 +238,8 @@ class Restorer:
         self._active_restore = _ActiveRestore(partition, {})
         try:
             position = self._wait_for_offsets_in_thread(partition, offsets_config, should_stop)
-            self._active_restore = _ActiveRestore(
-                partition, fetch_high_watermarks(self._admin, self._output_topics, [partition])
-            )
+            output_ends = fetch_high_watermarks(self._admin, self._output_topics, [partition])
+            self._active_restore = _ActiveRestore(partition, output_ends)
             return self._restore_with_quota_retry(partition, position, should_stop)
         finally:
             self._active_restore = None
@@ -263,7 +249,7 @@ class Restorer:
         self, partition: int, config: dict[str, Any], should_stop: Callable[[], bool]
     ) -> GroupPosition:
         """Wait in a thread with another consumer, because a dead worker's offsets stay pending for many seconds."""
-        topic_partitions = [TopicPartition(topic, partition) for topic in self._topic_metadata.input_topics]
+        topic_partitions = [TopicPartition(topic, partition) for topic in self._topics.input_topics]
         while True:
             executor = futures.ThreadPoolExecutor(1, "group offsets")
             future = executor.submit(fetch_committed_offsets, config, topic_partitions)
@@ -274,7 +260,7 @@ class Restorer:
                 if should_stop():
                     raise Stopped
             try:
-                return parse_group_position(self._topic_metadata, partition, future.result())
+                return parse_group_position(self._topics, partition, future.result())
             except ClusterError as error:
                 log.warning("waiting for the group's pending offsets", why=str(error))
 
@@ -288,9 +274,8 @@ class Restorer:
             if was_throttled or self._transactions.pacer.quota_rate is None:
                 raise ClusterError(f"could not complete the table of partition {partition}: {error}") from None
         # Retry now that the pacer knows the quota. A restarted process would hit it in the same way.
-        return self._restore_with_quota_retry(
-            partition, self._wait_for_group_offsets([partition])[partition], should_stop
-        )
+        position = self._wait_for_group_offsets([partition])[partition]
+        return self._restore_with_quota_retry(partition, position, should_stop)
 
     def verify_after_abort(self, task: PartitionTask) -> PartitionTask:
         """Check a rolled-back task against the log, and return the task to continue with.
@@ -298,43 +283,41 @@ class Restorer:
         That is usually the same task. If part of the aborted transaction is visible, the partition is restored, which
         can raise TransactionAbortedError again.
         """
-        last_decisions, last_rows = self._fetch_last_outputs([task.partition_id], lambda: False)
-        if ends_with_last_commit(
-            task, last_decisions.get(task.partition_id), last_rows.get(task.partition_id), self._output_decoder
-        ):
+        partition = task.partition_id
+        last_decisions, last_rows = self._fetch_last_outputs([partition], lambda: False)
+        if ends_with_last_commit(task, last_decisions.get(partition), last_rows.get(partition), self._output_decoder):
             return task
         self._ignore_stop_until_s = time.monotonic() + _STOP_GRACE_S
-        log.warning("the log has a part of the transaction that was aborted", partition=task.partition_id)
-        return self._restore(
-            task.partition_id, self._wait_for_group_offsets([task.partition_id])[task.partition_id], self._should_stop
-        )
+        log.warning("the log has a part of the transaction that was aborted", partition=partition)
+        return self._restore(partition, self._wait_for_group_offsets([partition])[partition], self._should_stop)
 
     def _require_colocated_inputs(self, assigned: Iterable[TopicPartition]) -> None:
         """Raise UsageError if a partition's inputs are split between members, unless partitions were added."""
         topics_by_partition: dict[int, set[str]] = {}
         for item in assigned:
             topics_by_partition.setdefault(item.partition, set()).add(item.topic)
+        input_count = len(self._topics.input_topics)
         for partition, topics in topics_by_partition.items():
-            if len(topics) != len(self._topic_metadata.input_topics) and not self._has_extra_partitions():
+            if len(topics) != input_count and not self._has_extra_partitions():
                 raise UsageError(
-                    f"partition {partition} was assigned for {len(topics)} of the {len(self._topic_metadata.input_topics)} inputs "
+                    f"partition {partition} was assigned for {len(topics)} of the {input_count} inputs "
                     "only: another member of the group subscribes to other topics or assigns in another way"
                 )
 
     def _has_extra_partitions(self) -> bool:
         """Check twice, because the group leader may have seen new partitions before the broker queried here."""
-        if find_extra_partitions(self._admin, self._topic_metadata):
+        if find_extra_partitions(self._admin, self._topics):
             return True
         time.sleep(_METADATA_PROPAGATION_S)
-        return bool(find_extra_partitions(self._admin, self._topic_metadata))
+        return bool(find_extra_partitions(self._admin, self._topics))
 
     def _wait_for_group_offsets(self, partitions: list[int]) -> dict[int, GroupPosition]:
-        topic_partitions = [
-            TopicPartition(topic, partition) for partition in partitions for topic in self._topic_metadata.input_topics
-        ]
-        while topic_partitions:
+        if not partitions:
+            return {}
+        inputs = [TopicPartition(topic, partition) for partition in partitions for topic in self._topics.input_topics]
+        while True:
             try:
-                committed = self._consumer.committed(topic_partitions, _COMMITTED_TIMEOUT_S)
+                committed = self._consumer.committed(inputs, _COMMITTED_TIMEOUT_S)
                 break
             except KafkaException as error:
                 reason = error.args[0]
@@ -343,16 +326,14 @@ class Restorer:
                 log.warning("waiting for the group's pending offsets", why=reason.str())
             if self._should_stop():
                 raise Stopped
-        else:
-            return {}
-        return {partition: parse_group_position(self._topic_metadata, partition, committed) for partition in partitions}
+        return {partition: parse_group_position(self._topics, partition, committed) for partition in partitions}
 
     def _restore(self, partition: int, position: GroupPosition, should_stop: Callable[[], bool]) -> PartitionTask:
         started_at = time.monotonic()
         recovered = Recovery(
             partition,
             KafkaHistory(partition, self._admin, self._reader_config, should_stop),
-            self._topic_metadata,
+            self._topics,
             self._parameters,
             self._decoders,
             self._output_decoder,
@@ -361,13 +342,10 @@ class Restorer:
             store=self._open_store(partition),
             group_seq=position.checkpoint_seq,
         ).run()
-        snapshots = (
-            None
-            if self._snapshot_restores is None
-            else SnapshotWriter(partial(self._snapshot_restores.start, partition))
-        )
+        restores = self._snapshot_restores
+        snapshots = None if restores is None else SnapshotWriter(partial(restores.start, partition))
         task = PartitionTask(
-            partition, self._topic_metadata, self._parameters, self._decoders, recovered.state, snapshots=snapshots
+            partition, self._topics, self._parameters, self._decoders, recovered.state, snapshots=snapshots
         )
         if recovered.rewrite is not None:
             self._write_table(task, recovered.rewrite)
@@ -403,9 +381,8 @@ class Restorer:
                 for key, value in transaction:
                     self._sink.write_table_row(partition, key, value)
                 # Include the group's offsets, so that a worker that has lost the partition is fenced.
-                self._transactions.commit(
-                    build_group_offsets(self._topic_metadata, task), self._consumer.consumer_group_metadata()
-                )
+                offsets = build_group_offsets(self._topics, task)
+                self._transactions.commit(offsets, self._consumer.consumer_group_metadata())
         except RecordTooLargeError as error:
             raise UsageError(str(error)) from None
 

@@ -32,6 +32,14 @@ class HealthStatus(NamedTuple):
     body: dict[str, object]
 
 
+class _AbortStreak(NamedTuple):
+    """The aborts since the last commit. Times are monotonic."""
+
+    first_s: float
+    last_s: float
+    last_reason: str
+
+
 class WorkerHealth:
     def __init__(self, slot: str, settings: Settings) -> None:
         self._slot = slot
@@ -45,8 +53,7 @@ class WorkerHealth:
         self.missing_acls = ""
         """A description of the missing ACLs, or ""."""
         self.was_ever_ready = False
-        self._abort_streak: tuple[float, float, str] | None = None
-        """(first time, last time, last reason) of the aborts since the last commit. Times are monotonic."""
+        self._abort_streak: _AbortStreak | None = None
         self._throttled_at_s: dict[str, float] = {}
         """When a broker last throttled the `producer` or the `consumer`."""
 
@@ -92,7 +99,7 @@ class WorkerHealth:
 
     def on_abort(self, reason: str) -> None:
         streak = self._get_abort_streak()
-        self._abort_streak = now_s() if streak is None else streak[0], now_s(), reason
+        self._abort_streak = _AbortStreak(now_s() if streak is None else streak.first_s, now_s(), reason)
 
     def on_throttle(self, client: str, seconds: float) -> None:
         """Record a broker throttle, and warn if the client was not already throttled."""
@@ -104,9 +111,9 @@ class WorkerHealth:
     def on_commit(self) -> None:
         self._abort_streak = None
 
-    def _get_abort_streak(self) -> tuple[float, float, str] | None:
+    def _get_abort_streak(self) -> _AbortStreak | None:
         streak = self._abort_streak
-        return None if streak is None or now_s() - streak[1] > _ABORT_EXPIRY_S else streak
+        return None if streak is None or now_s() - streak.last_s > _ABORT_EXPIRY_S else streak
 
     @property
     def heartbeat_age_s(self) -> float:
@@ -126,8 +133,8 @@ class WorkerHealth:
         streak = self._get_abort_streak()
         if self.heartbeat_age_s > self._stuck_after_s:
             return f"its loop has stopped for {self._stuck_after_s:.0f} s"
-        if streak is not None and streak[1] - streak[0] > MAX_ABORT_STREAK_S:
-            return f"its transactions have been aborted for {MAX_ABORT_STREAK_S:.0f} s ({streak[2]})"
+        if streak is not None and streak.last_s - streak.first_s > MAX_ABORT_STREAK_S:
+            return f"its transactions have been aborted for {MAX_ABORT_STREAK_S:.0f} s ({streak.last_reason})"
         return None
 
     def live(self) -> HealthStatus:
@@ -142,12 +149,11 @@ class WorkerHealth:
             reasons = [reason for reason in (self.missing_acls, self._waiting_for) if reason]
             unrestored = sorted(set(self._partitions) - self._restored)
             reasons += [f"partition {partition} is not restored yet" for partition in unrestored]
-            reasons += [
-                f"partition {partition} is halted: {reason}" for partition, reason in sorted(self._halted.items())
-            ]
+            halted = sorted(self._halted.items())
+            reasons += [f"partition {partition} is halted: {reason}" for partition, reason in halted]
             streak = self._get_abort_streak()
             if streak is not None and not self._halted:  # a halt also aborts, and is reported above
-                reasons.append(f"the last transaction was aborted: {streak[2]}")
+                reasons.append(f"the last transaction was aborted: {streak.last_reason}")
             body: dict[str, object] = {"ready": not reasons, "slot": self._slot, "partitions": sorted(self._partitions)}
         if throttled := self.throttled_clients:
             body["throttled"] = throttled

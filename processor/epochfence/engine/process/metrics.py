@@ -117,12 +117,10 @@ class Metrics(Collector):
 
     def set_tasks(self, tasks: Iterable[PartitionTask], reused: Container[int] = ()) -> None:
         """Count the calls of a new assignment's tasks. The `reused` partitions keep their counts."""
-        counts = {
-            task.partition_id: self._call_counts[task.partition_id]
-            if task.partition_id in reused
-            else CallCounts(task.unfinished_records)
-            for task in tasks
-        }
+        counts = {}
+        for task in tasks:
+            key = task.partition_id
+            counts[key] = self._call_counts[key] if key in reused else CallCounts(task.unfinished_records)
         with self._lock:
             self._call_counts = counts
             self._restore_progress |= dict.fromkeys(counts, 1.0)
@@ -182,15 +180,15 @@ class Metrics(Collector):
         started_at = time.monotonic()
         samples = {
             partition: _PartitionSample(
-                tasks[partition].call_count,
-                counts.open,
-                counts.unsettled,
-                counts.escalated,
-                _to_tool_labels(counts.count_standing_by_tool()),
-                counts.find_oldest_open_ms(),
-                tasks[partition].blocked_by is not None,
-                _to_tool_labels(counts.count_needing_operator_by_tool()),
-                tasks[partition].timeout_gate.waiting_since_s,
+                calls=tasks[partition].call_count,
+                open=counts.open,
+                unsettled=counts.unsettled,
+                escalated=counts.escalated,
+                standing_by_tool=_to_tool_labels(counts.count_standing_by_tool()),
+                oldest_open_since_ms=counts.find_oldest_open_ms(),
+                blocked=tasks[partition].blocked_by is not None,
+                needs_operator_by_tool=_to_tool_labels(counts.count_needing_operator_by_tool()),
+                timeout_held_since_s=tasks[partition].timeout_gate.waiting_since_s,
             )
             for partition, counts in self._call_counts.items()
             if partition in tasks
@@ -244,11 +242,8 @@ class Metrics(Collector):
         yield halted_gauge
         text = "Offsets in partitions beyond the pinned count, which no processor reads."
         yield GaugeMetricFamily("epochfence_extra_partition_records", text, self.stray_offsets)
-        yield GaugeMetricFamily(
-            "epochfence_loop_age_seconds",
-            "Time since the last round of the worker's loop.",
-            self.health.heartbeat_age_s,
-        )
+        text = "Time since the last round of the worker's loop."
+        yield GaugeMetricFamily("epochfence_loop_age_seconds", text, self.health.heartbeat_age_s)
 
     def _collect_standing_calls(self) -> Iterator[Metric]:
         name, text = "epochfence_standing_calls", "Calls with an effect that may still stand."
@@ -263,9 +258,8 @@ class Metrics(Collector):
         yield from (standing, needs_operator)
 
     def _collect_counters(self) -> Iterator[Metric]:
-        decided = CounterMetricFamily(
-            "epochfence_decisions", "Committed decisions since this process began.", labels=("verdict", "reason")
-        )
+        text = "Committed decisions since this process began."
+        decided = CounterMetricFamily("epochfence_decisions", text, labels=("verdict", "reason"))
         for labels, count in sorted(self._decision_counts.items()):
             decided.add_metric(labels, count)
         yield decided
@@ -303,15 +297,12 @@ class Metrics(Collector):
         open_ = _make_partition_gauge("open_calls", "Calls that wait for an answer in their live epoch.")
         unsettled = _make_partition_gauge("unsettled_calls", "Calls with an orphaned effect that is not undone yet.")
         escalated = _make_partition_gauge("escalated_calls", "Calls that wait for a person.")
-        age = _make_partition_gauge(
-            "oldest_open_epoch_age_seconds", "Age of the oldest open epoch by broker time; 0 without one."
-        )
-        blocked = _make_partition_gauge(
-            "blocked_partitions", "1 if the next record waits for the source of its schema."
-        )
-        restore = _make_partition_gauge(
-            "restore_progress_ratio", "The part of the current topic that a start has read, from 0 to 1."
-        )
+        text = "Age of the oldest open epoch by broker time; 0 without one."
+        age = _make_partition_gauge("oldest_open_epoch_age_seconds", text)
+        text = "1 if the next record waits for the source of its schema."
+        blocked = _make_partition_gauge("blocked_partitions", text)
+        text = "The part of the current topic that a start has read, from 0 to 1."
+        restore = _make_partition_gauge("restore_progress_ratio", text)
         now_ms = wall_clock_ms()
         for partition, sample in sorted(self._samples.items()):
             label = [str(partition)]
@@ -335,24 +326,17 @@ class Metrics(Collector):
         )
         for topic, partition, producer_id, transactional_id, since_s in self.blocking_producers:
             blocking.add_metric([topic, str(partition), producer_id, transactional_id], now_s - since_s)
-        waits = _make_partition_gauge(
-            "timeout_wait_seconds", "How long the oldest Timeout has waited for hidden answers, or 0."
-        )
+        text = "How long the oldest Timeout has waited for hidden answers, or 0."
+        waits = _make_partition_gauge("timeout_wait_seconds", text)
         for partition, sample in sorted(self._samples.items()):
             waits.add_metric([str(partition)], now_s - (sample.timeout_held_since_s or now_s))
         yield from (blocking, waits)
 
     def _collect_lag(self) -> Iterator[Metric]:
-        lag = GaugeMetricFamily(
-            "epochfence_input_lag_records",
-            "Offsets from the last decided record to the last stable offset. Absent if the cluster does not answer.",
-            labels=("topic", "partition"),
-        )
-        age = GaugeMetricFamily(
-            "epochfence_input_lag_seconds",
-            "How long the oldest undecided record has waited, at least. Absent if the cluster does not answer.",
-            labels=("topic", "partition"),
-        )
+        text = "Offsets from the last decided record to the last stable offset. Absent if the cluster does not answer."
+        lag = GaugeMetricFamily("epochfence_input_lag_records", text, labels=("topic", "partition"))
+        text = "How long the oldest undecided record has waited, at least. Absent if the cluster does not answer."
+        age = GaugeMetricFamily("epochfence_input_lag_seconds", text, labels=("topic", "partition"))
         now_s = time.monotonic()
         for (topic, partition), decided_to in sorted(self._decided_offsets.items()):
             offset, fetched_at_s = self._stable_offsets.get((topic, partition), (0, float("-inf")))

@@ -53,11 +53,8 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
     schemas_topic = topic_name(prefix, SCHEMAS)
     non_schema_differences = [difference for difference in differences if not difference.is_schema]
     if non_schema_differences != differences and is_authorized(admin, "WRITE", schemas_topic):
-        write_schemas(
-            sender_config(settings, bootstrap),
-            schemas_topic,
-            find_missing_schemas(admin, consumer_config, schemas_topic),
-        )
+        producer_config = sender_config(settings, bootstrap)
+        write_schemas(producer_config, schemas_topic, find_missing_schemas(admin, consumer_config, schemas_topic))
         differences = non_schema_differences
     topic_metadata = fetch_topic_metadata(admin, consumer_config, prefix, reject_copy=True)
     if settings.refuse_copied_events:
@@ -85,9 +82,9 @@ def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str,
         evidence = find_copy_evidence(history, topic_metadata, decoders)
         if evidence is not None:
             raise LogError(
-                f"{topic_metadata.input_topics[0]}[{partition}]: {evidence}, and the log has no decisions. These events look like a "
-                "copy, such as MirrorMaker makes, and finished calls would run again. Restore a log with `epochfence "
-                "import`. If you wrote these events for a test, set refuse_copied_events = false"
+                f"{topic_metadata.input_topics[0]}[{partition}]: {evidence}, and the log has no decisions. These "
+                "events look like a copy, such as MirrorMaker makes, and finished calls would run again. Restore a log "
+                "with `epochfence import`. If you wrote these events for a test, set refuse_copied_events = false"
             )
 
 

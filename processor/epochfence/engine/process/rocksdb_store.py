@@ -71,9 +71,8 @@ class DiskStore:
                 if _LOCK_ERROR_TEXT not in str(error):
                     return self._recreate(str(error))
                 if time.monotonic() > deadline:
-                    raise FencedError(
-                        f"store_directory: another process has {self._directory}. One slot is for one process"
-                    ) from None
+                    message = f"store_directory: another process has {self._directory}. One slot is for one process"
+                    raise FencedError(message) from None
             time.sleep(_LOCK_POLL_INTERVAL_S)
 
     def _recreate(self, reason: str) -> Rdict:

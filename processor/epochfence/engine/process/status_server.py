@@ -26,6 +26,10 @@ from epochfence.log.kafka.reconnect import create_reconnecting_admin
 from epochfence.logger import Logger
 from epochfence.settings import Settings
 
+log = Logger()
+
+OFFSET_POLL_INTERVAL_S = 2.0
+_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 MAX_CONNECTIONS = 16
 MAX_CONNECTION_S = 10.0
 """The longest time for a connection, even with a slow client."""
@@ -143,12 +147,6 @@ class _Handler(BaseHTTPRequestHandler):
         """Log no requests: they are frequent, and any client can choose the path."""
 
 
-log = Logger()
-
-OFFSET_POLL_INTERVAL_S = 2.0
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-
-
 @contextmanager
 def serve_worker_status(settings: Settings, bootstrap: str, slot: str, worker_index: int) -> Iterator[Metrics]:
     """Yield a worker's Metrics and serve them at `metrics_address`, with `worker_index` added to the port.
@@ -211,9 +209,7 @@ def _poll_stable_offsets(settings: Settings, bootstrap: str, metrics: Metrics, s
             metrics.set_stable_offsets(fetch_stable_offsets(admin, inputs))
 
 
-def fetch_stable_offsets(
-    admin: AdminClient, topic_partitions: Iterable[TopicPartitionKey]
-) -> dict[TopicPartitionKey, int]:
-    request = {TopicPartition(topic, partition): _LATEST for topic, partition in topic_partitions}
+def fetch_stable_offsets(admin: AdminClient, inputs: Iterable[TopicPartitionKey]) -> dict[TopicPartitionKey, int]:
+    request = {TopicPartition(topic, partition): _LATEST for topic, partition in inputs}
     ends = list_offsets("ask for lag", admin, request, IsolationLevel.READ_COMMITTED)
     return {(item.topic, item.partition): offset for item, offset in ends.items()}

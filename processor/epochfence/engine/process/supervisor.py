@@ -107,8 +107,7 @@ class _WorkerProcess:
         self._socket: socket.socket | None = None
         self._status = WorkerStatus.ACTIVE
 
-    @property
-    def status(self) -> WorkerStatus:
+    def read_status(self) -> WorkerStatus:
         """Read the worker's new reports, and return the last one."""
         # Raised if there is no new report, or the worker has exited.
         with suppress(OSError):
@@ -138,12 +137,8 @@ class _WorkerProcess:
             self._failures = 0
         initial_s = _FENCED_BACKOFF_S if code == FencedError.exit_code else _INITIAL_BACKOFF_S
         max_s = _CLUSTER_MAX_BACKOFF_S if code == ClusterError.exit_code else _MAX_BACKOFF_S
-        log.warning(
-            "worker ended",
-            slot=self.slot,
-            exit_code=code,
-            starts_again_in_s=self._schedule_restart(now, initial_s, max_s),
-        )
+        delay_s = self._schedule_restart(now, initial_s, max_s)
+        log.warning("worker ended", slot=self.slot, exit_code=code, starts_again_in_s=delay_s)
         return code
 
     def _start(self, now: float) -> None:
@@ -182,7 +177,7 @@ def supervise(slots: list[str], build_command: Callable[[str], list[str]], shoul
                 code = child.poll(time.monotonic(), fatal_codes)
                 if code in fatal_codes:
                     return code
-            statuses = {child.status for child in children}
+            statuses = {child.read_status() for child in children}
             if WorkerStatus.HALTED in statuses and WorkerStatus.ACTIVE not in statuses:
                 raise LogError("every partition of this processor is halted. The log lines `partition halted` say why")
             time.sleep(_TICK_S)

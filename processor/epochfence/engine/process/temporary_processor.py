@@ -86,10 +86,8 @@ class TemporaryProcessor:
 
     def __enter__(self) -> "TemporaryProcessor":
         self._temp_dir = tempfile.TemporaryDirectory(prefix=f"epochfence-{self._slot}-")
-        self._stdout_path, self._stderr_path = (
-            Path(self._temp_dir.name) / "stdout",
-            Path(self._temp_dir.name) / "stderr",
-        )
+        self._stdout_path = Path(self._temp_dir.name) / "stdout"
+        self._stderr_path = Path(self._temp_dir.name) / "stderr"
         try:
             with self._stdout_path.open("wb") as stdout, self._stderr_path.open("wb") as stderr:
                 # A new session shields the worker from Ctrl-C, so `stop` can shut it down cleanly. The stdin pipe makes
@@ -113,18 +111,16 @@ class TemporaryProcessor:
         while b"ready " not in self._stdout_path.read_bytes():
             self.raise_if_exited()
             if time.monotonic() > deadline:
-                raise ClusterError(
-                    f"the processor was not ready within {_READY_TIMEOUT_S:.0f} s{self._read_error_suffix()}"
-                )
+                suffix = self._read_error_suffix()
+                raise ClusterError(f"the processor was not ready within {_READY_TIMEOUT_S:.0f} s{suffix}")
             time.sleep(_POLL_INTERVAL_S)
 
     def raise_if_exited(self) -> None:
         code = None if self._process is None else self._process.poll()
         if code is None:
             return
-        raise _ERROR_BY_EXIT_CODE.get(code, EpochfenceError)(
-            f"the processor left with exit code {code}{self._read_error_suffix()}"
-        )
+        error_type = _ERROR_BY_EXIT_CODE.get(code, EpochfenceError)
+        raise error_type(f"the processor left with exit code {code}{self._read_error_suffix()}")
 
     def _read_error_suffix(self) -> str:
         lines = self._stderr_path.read_text("utf-8", "replace").strip().splitlines()
