@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from socket import SO_SNDBUF, SOL_SOCKET
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -89,3 +90,15 @@ def test_events_that_wait_are_dropped_when_their_client_is_hung_up_on(
         while client.sock in server._clients:
             server._decide_next_batch()
         assert [one.key for _, one in server._pending_events] == [b"other"]
+
+
+def test_the_last_rejections_are_logged_while_the_log_is_idle(decider: Decider) -> None:
+    clock = mock.Mock(return_value=0.0)
+    for partition in decider._partitions:
+        partition._rejections._clock = clock
+    with mock.patch("epochfence.engine.rejection_log.log") as log:
+        for request_id in range(3):
+            decider.decide([messages.EventToAppend(request_id, 0, b"7", b"not Avro")])
+        clock.return_value = 61.0
+        decider.poll_timeouts()
+    assert [call.kwargs["records"] for call in log.warning.call_args_list] == [1, 2]

@@ -159,6 +159,7 @@ class FilePartition:
 
     def poll_timeouts(self, now_ms: int, steady_ms: int) -> list[Timeout]:
         """Return Timeouts for overdue calls. Uses `steady_ms`, as stream time never goes back and so may be ahead."""
+        self._rejections.flush_due()  # an idle partition has no commit to do this
         if self._watchdog is None:
             return []
         due = self._watchdog.poll_due(time.monotonic(), steady_ms, _WATCHDOG_BATCH_SIZE)
