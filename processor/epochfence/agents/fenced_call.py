@@ -60,7 +60,7 @@ from epochfence.agents.values.serialization import (
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.call_log import parse_json_object
-from epochfence.calls.exclusive_runs import RUN_ID, SupersededError
+from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Run
@@ -82,6 +82,7 @@ from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
+from epochfence.protocol.conventions.request_metadata import add_run_id
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.event_loops import find_running_loop
 
@@ -292,7 +293,7 @@ class FencedCall:
             if (run := site.exclusive_run) and run.has_begun_in(self._bridge.runtime.log):
                 request.exclusive_run = run
                 if run.conversation == self._conversation:
-                    request.note = {**request.note, RUN_ID: run.id}
+                    request.note = add_run_id(request.note, run.id)
             if site.model_calls:
                 request.undo_if_cancelled = site.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
         return request

@@ -11,14 +11,14 @@ back by a separate *undo call*, whose id is `to_undo_id(call_id)`.
 import asyncio
 import json
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any, Generic, NamedTuple
+from typing import Any, Generic
 
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.ledgers import LedgerHead, Ledgers, LedgersUnavailableError
+from epochfence.clients.ledgers import LedgerEntry, LedgerHead, Ledgers, LedgersUnavailableError
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -54,14 +54,6 @@ NO_RUNNER = "nobody"
 """The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
 _LEDGER_RECHECK_DELAY_S = 10.0
 _encode_json = json.JSONEncoder(separators=(",", ":")).encode
-
-
-class JsonEntry(NamedTuple):
-    """An untyped `LedgerRecord`."""
-
-    number: int
-    at_ms: int
-    fields: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,10 +105,7 @@ def require_known(response: CallState | Unknown) -> CallState:
 
 
 class CallLog:
-    """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond.
-
-    Ledger methods return None while the processor is pinned to a rules version without ledgers.
-    """
+    """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond."""
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
         self.connection = connection
@@ -291,54 +280,24 @@ class CallLog:
     # ---- ledgers ----------------------------------------------------------------------------------------------------
 
     def ledger(self, ledger: Ledger[EntryType]) -> "TypedLedger[EntryType]":
-        return TypedLedger(self, ledger)
+        return TypedLedger(self, self._ledgers, ledger)
 
     @property
     def has_ledgers(self) -> bool:
         """False if the processor recently rejected a ledger request as unsupported."""
         return asyncio.get_running_loop().time() >= self._no_ledgers_until_s
 
-    async def append(
-        self, name: str, fields: Mapping[str, Any], *, expect: int | None = None, keep_ms: int = 0
-    ) -> LedgerHead | None:
-        """Add an entry, unless the ledger is closed or its count is not `expect`."""
+    async def send_if_supported(self, send_request: Callable[[], Awaitable[LedgerHead]]) -> LedgerHead | None:
+        """Send a ledger request. If ledgers are unsupported, return None and suspend ledger requests briefly."""
         if not self.has_ledgers:
             return None
-        body = _encode_json(fields).encode()
-        return await self._await_head_if_supported(self._ledgers.append(name, body, expect=expect, keep_ms=keep_ms))
-
-    async def fetch_head(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """Return the ledger's head. `keep_ms` extends the retention of an existing ledger."""
-        if not self.has_ledgers:
-            return None
-        return await self._await_head_if_supported(self._ledgers.head(name, keep_ms=keep_ms))
-
-    async def close_ledger(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """Make the ledger reject all further appends."""
-        if not self.has_ledgers:
-            return None
-        return await self._await_head_if_supported(self._ledgers.close(name, keep_ms=keep_ms))
-
-    async def is_ledger_closed(self, name: str) -> bool:
-        head = await self.fetch_head(name)
-        return head is not None and head.closed
-
-    async def require_head(self, name: str, feature: str) -> LedgerHead:
-        """Return the ledger's head, or raise LedgersUnavailableError naming the `feature` that needs it."""
         try:
-            return await self._await_head(self._ledgers.head(name))
-        except LedgersUnavailableError as error:
-            raise LedgersUnavailableError(f"{feature} cannot be used: {error}") from None
-
-    async def _await_head_if_supported(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
-        """Await a ledger response. If ledgers are unsupported, return None and suspend ledger requests briefly."""
-        try:
-            return await self._await_head(request)
+            return await self.await_head(send_request())
         except LedgersUnavailableError:
             self._no_ledgers_until_s = asyncio.get_running_loop().time() + _LEDGER_RECHECK_DELAY_S
             return None
 
-    async def _await_head(self, request: Awaitable[LedgerHead]) -> LedgerHead:
+    async def await_head(self, request: Awaitable[LedgerHead]) -> LedgerHead:
         """Await a ledger response, and update the clock estimate and the log's limits from it.
 
         The log read its clock between `sent_ms` and `received_ms`, which bounds the offset on both sides. The previous
@@ -358,37 +317,19 @@ class CallLog:
         self.max_body_bytes = head.max_body_bytes
         return head
 
-    async def iter_newest_first(self, head: LedgerHead | None) -> AsyncIterator[JsonEntry]:
-        if head is not None:
-            async for entry in self._ledgers.newest_first(head):
-                yield JsonEntry(entry.number, entry.at_ms, parse_json_object(entry.body))
-
-    async def read_newest_record(self, head: LedgerHead | None) -> JsonEntry | None:
-        if head is None:
-            return None
-        entries = await self.read_records(head, head.count - 1)
-        if not entries:
-            return None
-        return entries[0]
-
-    async def read_records(self, head: LedgerHead | None, after: int = 0) -> list[JsonEntry]:
-        """Return the records after position `after`, oldest first."""
-        if head is None:
-            return []
-        entries = await self._ledgers.entries(head, after)
-        return [JsonEntry(entry.number, entry.at_ms, parse_json_object(entry.body)) for entry in entries]
-
 
 class TypedLedger(Generic[EntryType]):
     """One ledger, with typed entries. Stored entries that do not match the type are skipped.
 
-    If ledgers are unsupported, requests return None, and a head of None reads as an empty ledger.
+    While the processor is pinned to a rules version without ledgers, requests return None. A head of None reads as an
+    empty ledger.
     """
 
-    __slots__ = ("_call_log", "_ledger")
+    __slots__ = ("_call_log", "_client", "_ledger")
 
-    def __init__(self, call_log: CallLog, ledger: Ledger[EntryType]) -> None:
+    def __init__(self, call_log: CallLog, client: Ledgers, ledger: Ledger[EntryType]) -> None:
         self._call_log = call_log
+        self._client = client
         self._ledger = ledger
 
     async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> LedgerHead | None:
@@ -397,7 +338,11 @@ class TypedLedger(Generic[EntryType]):
             keep_ms += self._call_log.open_call_keep_ms
         if self._ledger.min_keep_ms and self._call_log.is_expiry_expected:
             keep_ms = max(keep_ms, self._ledger.min_keep_ms)
-        head = await self._call_log.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
+        head = await self._call_log.send_if_supported(
+            lambda: self._client.append(
+                self._ledger.name, _encode_json(entry.to_fields()).encode(), expect=expect, keep_ms=keep_ms
+            )
+        )
         # The response may reveal that the log expires entries after all. If so, extend the retention now.
         if keep_ms < self._ledger.min_keep_ms and self._call_log.expires_by_time:
             await self.fetch_head(keep_ms=self._ledger.min_keep_ms)
@@ -405,35 +350,45 @@ class TypedLedger(Generic[EntryType]):
 
     async def fetch_head(self, *, keep_ms: int = 0) -> LedgerHead | None:
         """Return the ledger's head. `keep_ms` extends the retention of an existing ledger."""
-        return await self._call_log.fetch_head(self._ledger.name, keep_ms=keep_ms)
+        return await self._call_log.send_if_supported(lambda: self._client.head(self._ledger.name, keep_ms=keep_ms))
 
     async def require_head(self, feature: str) -> LedgerHead:
         """Return the ledger's head, or raise LedgersUnavailableError naming the `feature` that needs it."""
-        return await self._call_log.require_head(self._ledger.name, feature)
+        try:
+            return await self._call_log.await_head(self._client.head(self._ledger.name))
+        except LedgersUnavailableError as error:
+            raise LedgersUnavailableError(f"{feature} cannot be used: {error}") from None
 
     async def close(self, *, keep_ms: int = 0) -> LedgerHead | None:
         """Make the ledger reject all further appends."""
-        return await self._call_log.close_ledger(self._ledger.name, keep_ms=keep_ms)
+        return await self._call_log.send_if_supported(lambda: self._client.close(self._ledger.name, keep_ms=keep_ms))
 
     async def is_closed(self) -> bool:
-        return await self._call_log.is_ledger_closed(self._ledger.name)
+        head = await self.fetch_head()
+        return head is not None and head.closed
 
     async def read_records(self, head: LedgerHead | None, after: int = 0) -> list[LedgerRecord[EntryType]]:
         """Return the records after position `after` and up to `head`, oldest first."""
-        parsed = map(self._parse, await self._call_log.read_records(head, after))
+        if head is None:
+            return []
+        parsed = map(self._parse, await self._client.entries(head, after))
         return [record for record in parsed if record is not None]
+
+    async def read_append_times_ms(self, head: LedgerHead, after: int) -> list[int]:
+        """Return when each entry after position `after` was appended, including entries of unknown types."""
+        return [raw.at_ms for raw in await self._client.entries(head, after)]
 
     async def iter_newest_first(self, head: LedgerHead | None) -> AsyncIterator[LedgerRecord[EntryType]]:
         """Lazily yield the records from `head` back to the oldest."""
-        async for raw in self._call_log.iter_newest_first(head):
+        if head is None:
+            return
+        async for raw in self._client.newest_first(head):
             if (record := self._parse(raw)) is not None:
                 yield record
 
     async def read_newest_record(self, head: LedgerHead | None) -> LedgerRecord[EntryType] | None:
-        raw = await self._call_log.read_newest_record(head)
-        if raw is None:
-            return None
-        return self._parse(raw)
+        records = [] if head is None else await self.read_records(head, head.count - 1)
+        return records[0] if records else None
 
     async def fetch_newest_entry(self) -> EntryType | None:
         newest = await self.read_newest_record(await self.fetch_head())
@@ -441,8 +396,8 @@ class TypedLedger(Generic[EntryType]):
             return None
         return newest.entry
 
-    def _parse(self, raw: JsonEntry) -> LedgerRecord[EntryType] | None:
-        entry = self._ledger.parse(raw.fields)
+    def _parse(self, raw: LedgerEntry) -> LedgerRecord[EntryType] | None:
+        entry = self._ledger.parse(parse_json_object(raw.body))
         if entry is None:
             return None
         return LedgerRecord(raw.number, raw.at_ms, entry)

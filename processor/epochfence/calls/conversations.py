@@ -36,7 +36,7 @@ from epochfence.calls.call_log import (
     to_call_ref,
     to_label,
 )
-from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, RUN_ID, ExclusiveRun, read_valid_records
+from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun, read_valid_records
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
@@ -58,6 +58,7 @@ from epochfence.clients.outcomes import (
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import (
     CallReported,
     CallRequested,
@@ -67,12 +68,11 @@ from epochfence.protocol.conventions.ledgers import (
 )
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL, PARENT_LABEL
+from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
 
 IsMissing = Callable[[dict[str, Any]], bool | None]
 """Given a request's ledger fields, return whether its result is missing from the history. None: check next time."""
-IS_AWAITED = "is_awaited"
-"""An extra field passed to `IsMissing`: the caller got no final outcome, so rule 2 will report it anyway."""
 
 _MAX_CLOCK_SKEW_MS = 60_000
 _OPEN_TIMEOUT_MS = 60_000
@@ -93,6 +93,11 @@ class Seen(NamedTuple):
     """The position of `entry` in the conversation ledger."""
     facts: AdviceInputs = AdviceInputs()
     """Set by `Calls.add_facts`."""
+
+    @property
+    def request(self) -> RequestView:
+        """Typed access to `entry`, which is a dict in the public API."""
+        return RequestView(self.entry)
 
     @property
     def may_stand(self) -> bool:
@@ -209,7 +214,7 @@ class _UpdateCollector:
         missing = []
 
         def is_request_missing(request: CallRequested) -> bool | None:
-            return is_missing(request.to_fields() | {IS_AWAITED: request.call_id in awaited_ids})
+            return is_missing(request.to_request_dict(is_awaited=request.call_id in awaited_ids))
 
         for request in requests:
             is_result_missing = is_request_missing(request.entry)
@@ -324,7 +329,7 @@ class _UpdateCollector:
         call_log = self._call_log
         call_id = request.entry.call_id
         self._undo_by_missing_id[call_id] = None
-        if self._exclusive_run is not None and request.entry.metadata.get(RUN_ID) not in (None, self._exclusive_run.id):
+        if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
         parent_state = await _find_unsettled_parent(
             call_log, request.entry.parent_id, self._parent_ids, self._deadline_s
@@ -467,7 +472,7 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
         if (
             not isinstance(reported, CallReported)
             or reported.metadata is None
-            or is_missing(_to_request_fields(reported))
+            or is_missing(reported.to_request_dict())
         ):
             continue
         if _get_nesting_depth(reported.metadata) <= min_depth_by_id.get(reported.call_id, math.inf):
@@ -475,13 +480,9 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
     return delivered_ids
 
 
-def _get_nesting_depth(metadata: ledgers.Fields) -> float:
+def _get_nesting_depth(metadata: Fields) -> float:
     """Return how many fenced tools enclose a request. One made inside a step's tool has no metadata: infinity."""
-    return float(metadata.get("inside", 0)) if metadata else math.inf
-
-
-def _to_request_fields(reported: CallReported) -> dict[str, Any]:
-    return {**(reported.metadata or {}), "call": reported.call_id}
+    return float(RequestView(metadata).tool_depth) if metadata else math.inf
 
 
 async def record_reported(call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[Seen]) -> None:

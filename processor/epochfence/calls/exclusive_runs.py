@@ -26,8 +26,6 @@ from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 
-RUN_ID: Final = "run"
-"""The field of a request entry that holds the id of its exclusive run."""
 CALL_OPEN_TIMEOUT_S: Final = 10.0
 
 _SUPERSEDED_MESSAGE = (
@@ -62,7 +60,7 @@ def drop_superseded_requests(
 
 
 def _get_requesting_run_id(entry: ConversationEntry, agent: str) -> str | None:
-    return entry.metadata.get(RUN_ID) if isinstance(entry, CallRequested) and entry.agent == agent else None
+    return entry.run_id if isinstance(entry, CallRequested) and entry.agent == agent else None
 
 
 async def read_valid_records(

@@ -13,7 +13,7 @@ A *declared* turn id comes from the application; other ids come from the agent f
 
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from typing import Final, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 from uuid import UUID
 
 from epochfence.calls.call_log import LedgerRecord
@@ -21,10 +21,6 @@ from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 
 TurnId: TypeAlias = str | int | UUID
-
-TURN_ID: Final = "turn_id"
-DECLARED: Final = "declared"
-"""TURN_ID and DECLARED are request metadata keys that mirror `TurnMark.turn` and `TurnMark.is_declared`."""
 
 
 def validate_turn_id(name: str, value: object) -> str:
@@ -98,17 +94,16 @@ class TurnOrder:
 
     def _add_request(self, position: int, request: CallRequested) -> None:
         """Assign a request to a turn (rule 1). An unknown framework id belongs to a resumed run and is ignored."""
-        turn = request.metadata.get(TURN_ID)
-        is_model_call = "path" in request.metadata
-        if turn is not None and turn not in self._start_by_turn and request.metadata.get(DECLARED):
+        turn = request.turn_id
+        if turn is not None and turn not in self._start_by_turn and request.is_turn_declared:
             self._start_turn(position, turn, is_declared=True)
-        if turn is None and is_model_call and self._has_current_ended:
+        if turn is None and request.is_model_call and self._has_current_ended:
             self._current_turn = None
         if turn not in self._start_by_turn:
             turn = self._current_turn
-        if is_model_call and not self._start_by_turn:
+        if request.is_model_call and not self._start_by_turn:
             self.has_ids_from_start = False
-        self._has_model_call |= is_model_call
+        self._has_model_call |= request.is_model_call
         self._requests.append(
             _TurnRequest(position, request.call_id, turn, position if turn is None else self._start_by_turn[turn])
         )

@@ -357,7 +357,7 @@ RENAMED_IN_PLACE = {
     "audit.verification.table": {"Table": "TableChecker"},
     "audit.escalated_calls": {"Waiting": "EscalatedCalls"},
     "audit.what_if": {"End": "LoggedEnd"},
-    "calls.call_log": {"Said": "JsonEntry"},
+    "calls.call_log": {"Said": "LedgerRecord"},
     "calls.admission": {"Waiting": "EarlierCallWait"},
     "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateDetector"},
     "calls.open_calls": {"Unfinished": "OpenCalls"},

@@ -17,6 +17,7 @@ from epochfence.system import threads
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.testing import MemoryCluster
 from tests.support.frameworks.conversation import Seats
+from tests.support.logs.raw_ledgers import read_raw_entries
 from tests.support.logs.shop import scene
 
 RESPONSES = count()
@@ -190,9 +191,7 @@ async def test_equal_chats_share_no_digest(shop):
     digests = []
     for name in ("one", "two"):
         await unstored_booking(fence, book, name)
-        stored = [
-            await log.read_records(await log.fetch_head(f"{kind}/{name}")) for kind in ("receipts", "conversation")
-        ]
+        stored = [await read_raw_entries(log, f"{kind}/{name}") for kind in ("receipts", "conversation")]
         assert all(stored)
         digests.append(set(re.findall(r"(?:\b|%20)([0-9a-f]{8})\b", str(stored))))
     assert len(digests[0]) >= 5

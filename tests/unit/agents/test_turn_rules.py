@@ -8,6 +8,7 @@ import pytest
 from epochfence.agents.adapter import turn_of
 from epochfence.agents.history import text_turns as turns
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 USER, MODEL = MessageKind.USER, MessageKind.MODEL
 CRASHES = ("before the call", "before the receipt", "before the store")
@@ -45,7 +46,9 @@ class Chat:
         present = [
             at
             for at, entry in enumerate(self.calls[start:], start)
-            if not turns.is_from_earlier_turn(entry, turn, has_turn_ended=at < ended, has_older_bookmark=False)
+            if not turns.is_from_earlier_turn(
+                RequestView(entry), turn, has_turn_ended=at < ended, has_older_bookmark=False
+            )
         ]
         self._judge(text, start, present)
 

@@ -8,11 +8,12 @@ import pytest
 
 from epochfence.calls import Key, PersonNeeded
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.conversations import IS_AWAITED, attach_parent_undo, fetch_call_ids_before
+from epochfence.calls.conversations import attach_parent_undo, fetch_call_ids_before
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
+from epochfence.protocol.conventions.request_metadata import IS_AWAITED
 from epochfence.protocol.events import ToolCall
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, of_type, scenario
 

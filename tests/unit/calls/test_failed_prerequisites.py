@@ -8,6 +8,7 @@ from epochfence.calls import Key
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import ToolCall
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import (
     REFUSES,
     about,
@@ -93,7 +94,7 @@ async def test_a_tool_does_not_start_after_another_replica_has_closed_its_start(
     replica = await fleet.replica(in_doubt=in_doubt)
     replica.delay(to_ledger("start/"), 2)
     caller = await replica.start("a", resources=["row"])
-    await replica.calls.log.close_ledger(f"start/a@{fleet.cluster.records()[0].incarnation}")
+    await raw_ledger(replica.calls.log, f"start/a@{fleet.cluster.records()[0].incarnation}").close()
     await caller
     assert fleet.states["a"] == "failed"
     assert len(fleet.tool.times) == 1  # of the next run

@@ -7,6 +7,7 @@ import pytest
 
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.events import ToolCall
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import FAILS, any_event, of_type, scenario, to_ledger
 
 
@@ -39,7 +40,7 @@ async def test_a_retry_waits_for_a_request_that_has_failed_after_a_late_answer(f
     fleet.tool.replies = [replace(FAILS, takes=9, lands=14)]
     caller = await replica.start("a")
     replica.delay(any_event, 7, is_written=True)
-    await replica.calls.log.fetch_head("of another call")
+    await raw_ledger(replica.calls.log, "of another call").fetch_head()
     assert isinstance(await caller, Committed)
     assert (fleet.seats, len(fleet.tool.times)) == (["a"], 1)
 
@@ -76,7 +77,7 @@ async def test_neither_a_delay_nor_a_step_of_the_wall_clock_moves_the_estimate(f
     await replica.book("a")
     replica.connection.now_ms = lambda: fleet.cluster.now_ms() + step_ms
     replica.delay(any_event, 20, is_written=is_written)
-    await replica.calls.log.fetch_head("any")
+    await raw_ledger(replica.calls.log, "any").fetch_head()
     assert replica.calls.log.now_ms() == fleet.cluster.now_ms()
 
 
@@ -87,5 +88,5 @@ async def test_the_estimate_follows_a_step_of_the_logs_clock(fleet, step_ms):
     await replica.book("a")
     true_ms = replica.connection.now_ms = fleet.cluster.now_ms
     fleet.cluster.now_ms = lambda: true_ms() + step_ms
-    head = await replica.calls.log.fetch_head("any")
+    head = await raw_ledger(replica.calls.log, "any").fetch_head()
     assert replica.calls.log.now_ms() == head.now_ms == true_ms() + step_ms

@@ -11,6 +11,7 @@ from epochfence.calls.rollback.plan import MissingCall, RollbackCandidate, Rollb
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import (
     HANGS,
     Reply,
@@ -31,7 +32,7 @@ def planner_of(replica, *noted):
 async def pass_time(replica, seconds):
     """The log forgets only when it decides something."""
     await asyncio.sleep(seconds)
-    await replica.calls.log.fetch_head("any")
+    await raw_ledger(replica.calls.log, "any").fetch_head()
 
 
 @scenario(retention_ms=60_000)

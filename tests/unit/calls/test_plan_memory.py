@@ -9,6 +9,7 @@ from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.rollback.plan import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.retention import PlanRetention
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import HANGS, REFUSES, Reply, scenario
 
 DAY_S = 86_400
@@ -24,7 +25,7 @@ async def plan(replica, *call_ids):
 
 async def pass_days(replica, days):
     await asyncio.sleep(days * DAY_S)
-    await replica.calls.log.fetch_head("any")  # the log forgets only when it decides something
+    await raw_ledger(replica.calls.log, "any").fetch_head()  # the log forgets only when it decides something
 
 
 @scenario
@@ -41,7 +42,7 @@ async def test_a_renewal_keeps_each_ledger_that_the_undos_need(fleet):
     await planning.retention.renew(planning.inputs)
     await pass_days(replica, 29)
     names = f"shared/{shared} start/{shared} resource/row inner/{holder} reach/rollback/1 last-released/rollback/1"
-    assert [name for name in names.split() if not (await replica.calls.log.fetch_head(name)).count] == []
+    assert [name for name in names.split() if not (await raw_ledger(replica.calls.log, name).fetch_head()).count] == []
 
 
 @scenario

@@ -10,6 +10,7 @@ from epochfence.calls.rollback.retention import run_in_batches
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -83,7 +84,7 @@ async def test_an_undo_is_announced_again_after_ten_seconds(fleet, seconds, entr
     await replica.book("b")
     fleet.undo.replies = [Reply(seconds)]
     await replica.calls.rollback("trip")
-    assert (await replica.calls.log.fetch_head("conversation/trip")).count == 3 + entries
+    assert (await raw_ledger(replica.calls.log, "conversation/trip").fetch_head()).count == 3 + entries
 
 
 @scenario

@@ -27,6 +27,7 @@ from epochfence.protocol.conventions.ledgers import (
     UndoLeaseEntry,
 )
 from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, PARENT_LABEL
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -120,7 +121,7 @@ def test_the_memory_of_the_log_is_trusted_only_after_it_has_named_its_retention(
     async def check(fleet):
         log = (await fleet.replica()).calls.log
         assert not log.is_within_retention(log.now_ms())
-        await log.fetch_head("any")
+        await raw_ledger(log, "any").fetch_head()
         oldest_ms = log.now_ms() - remembered_ms
         assert [log.is_within_retention(at_ms) for at_ms in (None, oldest_ms, oldest_ms + 1)] == [False, False, True]
         assert (log.is_expiry_expected, log.open_call_keep_ms > 0) == (forgets, forgets)

@@ -19,6 +19,7 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, parse_undo_order
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.logs.builders import result
+from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -296,7 +297,7 @@ async def test_the_undo_of_a_forgotten_call_does_not_count_for_a_new_call_with_i
     await asyncio.sleep(55)
     await replica.calls.undo("a")
     await asyncio.sleep(10)
-    await replica.calls.log.fetch_head("any")  # the log forgets only when it decides something
+    await raw_ledger(replica.calls.log, "any").fetch_head()  # the log forgets only when it decides something
     await replica.book("a")
     if is_rollback:
         operator = OperatorRollback(replica.calls.log)

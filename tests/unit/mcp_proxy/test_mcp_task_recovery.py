@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import TypedLedger
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.admission import Parameters
@@ -153,7 +153,7 @@ async def test_a_handle_is_given_out_only_if_the_log_records_it_in_ten_seconds(p
             raise ClusterError("down")
         await asyncio.sleep(takes_s)
 
-    proxy.patch(CallLog, "append", append)
+    proxy.patch(TypedLedger, "append", append)
     client = await start_task(proxy, DELETE.replace("= 5", "= 30"), **COMPLETED)
     assert client.told[0]["result"] == (TASK | {"resultType": "task"} if gets_handle else text("done")["result"])
     assert (bool(client.session.tasks), client.session.active_tasks) == (gets_handle, set())

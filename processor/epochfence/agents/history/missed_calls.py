@@ -7,12 +7,8 @@ list of calls), starting at the *bookmark*, a cursor saved with the history. It 
   the process crashed before saving the result.
 - a `PendingUpdate` for each call whose state changed since the model last saw it, such as an undone booking.
 
-The reader uses these fields of a ledger entry:
-
-- "path": the model tool calls that enclose the fenced call (`CallPath`). Each sub-agent adds one.
-- "direct": whether the fenced call is itself the last call in the path, rather than made by its code.
-- "inside": the path length at the innermost enclosing fenced tool, or 0 if there is none.
-- "outer": the call_id of the parent tool call or transaction.
+A request's `path` lists the model tool calls that enclose it; each sub-agent adds one. Its `tool_depth` is the path
+length at the innermost enclosing fenced tool, or 0 if there is none.
 """
 
 import json
@@ -38,7 +34,7 @@ from epochfence.agents.history.overridden_results import (
     select_requests_to_check,
 )
 from epochfence.agents.history.rules import DO_NOT_REPEAT, format_redacted_call, list_restored_ids
-from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
+from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite, short_hash
@@ -47,7 +43,6 @@ from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import TRANSACTION, has_no_effect, parse_call_kind, parse_json_object
 from epochfence.calls.conversations import (
-    IsMissing,
     Seen,
     Unseen,
     attach_parent_undo,
@@ -61,11 +56,12 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.request_metadata import ModelCallRef, RequestView
 
 IsKnown = Callable[[str, str], bool]
 """Takes a tool_call_id and a tool name, and returns whether the history has a result for that call."""
-CallPath = Sequence[Sequence[str]]
-"""One (site id, tool_call_id, tool name) per enclosing model call, outermost first. A site id is a short hash."""
+CallPath = Sequence[ModelCallRef]
+_IsModelCallMissing = Callable[[ledgers.CallRequested | RequestView], bool]
 
 _MAX_ARGUMENT_CHARS = 2_000
 _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the same request."
@@ -187,16 +183,16 @@ class MissedCallsReader:
         has_result = None if is_known is assume_known else cache(is_known)
         bookmarked_ids = []
 
-        def is_missing(entry: dict[str, Any]) -> bool | None:
-            if TOOL_CALL not in entry:
+        def is_missing(entry: RequestView) -> bool | None:
+            if not entry.is_step_call:
                 return is_model_call_missing(entry)
             lost = steps.is_lost(conversation, entry, has_result)
             if lost is not None:
-                bookmarked_ids.append(entry["call"])
+                bookmarked_ids.append(entry.call_id)
             return lost
 
         unseen = await self._fetch_unseen(conversation, bookmark, is_missing)
-        _report_undos(unseen, lambda logged: TOOL_CALL in logged.entry)
+        _report_undos(unseen, lambda logged: logged.request.is_step_call)
         missed = await self._report(conversation, unseen)
         steps.mark_bookmarked(conversation, bookmarked_ids)
         return missed
@@ -302,13 +298,13 @@ class MissedCallsReader:
         """Describe the calls nested under `path` that will not be undone. Return (succeeded, in doubt)."""
 
         def is_nested(request: ledgers.CallRequested) -> bool:
-            return bool(request.metadata.get("path", [])[: len(path)] == path)
+            return request.path[: len(path)] == path
 
         done = []
         in_doubt = []
         for logged in await fetch_calls(self.runtime.log, self.agent, conversation, is_nested):
             tool = self.tools.get(logged.call.tool)
-            is_itself = logged.entry["direct"] and logged.entry["path"] == path
+            is_itself = logged.request.is_direct and logged.request.path == path
             if is_itself or tool is None or not logged.may_stand:
                 continue
             call = f"{_format_redacted(logged, tool)} {_format_tag(logged)}"
@@ -336,16 +332,21 @@ class MissedCallsReader:
         self,
         conversation: str,
         bookmark: str | None,
-        is_missing: IsMissing,
+        is_missing: Callable[[RequestView], bool | None],
         head: LedgerHead | None = None,
         run: ExclusiveRun | None = None,
     ) -> Unseen:
         return await self.runtime.unseen(
-            conversation, bookmark, is_missing, self.site and self.site.parent_run, head, run
+            conversation,
+            bookmark,
+            lambda fields: is_missing(RequestView(fields)),
+            self.site and self.site.parent_run,
+            head,
+            run,
         )
 
     async def _consume_older_results(
-        self, bookmark: str | None, conversation: str, head: LedgerHead, is_missing: IsMissing
+        self, bookmark: str | None, conversation: str, head: LedgerHead, is_missing: _IsModelCallMissing
     ) -> None:
         """Match calls before the bookmark first, so that a lost call with a reused id cannot claim their results.
 
@@ -357,7 +358,7 @@ class MissedCallsReader:
             drop_superseded_requests(await ledger.read_records(head), self.agent), self.agent
         ):
             if request.number <= seen_count:
-                is_missing(request.entry.to_fields())
+                is_missing(request.entry)
 
     async def _report(self, conversation: str, unseen: Unseen, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
@@ -388,7 +389,7 @@ class MissedCallsReader:
             if parent_path and audience is Audience.EVERY:
                 audience = Audience.HAS_CALL  # one tool may run several sub-agents
             tool = self.tools.get(logged.call.tool)
-            tool_call_id = path[len(parent_path)][1] if path else None
+            tool_call_id = path[len(parent_path)].tool_call_id if path else None
             tag = _format_tag(logged)
             notice = f"{render(_format_redacted(logged, tool))} {tag}"
             tool_text = f"{render(_format_unredacted(logged, tool))} {tag}"
@@ -410,7 +411,7 @@ class MissedCallsReader:
             async for record in entries:
                 entry = record.entry
                 if isinstance(entry, ledgers.CallRequested) and entry.call_id in call_ids:
-                    paths.setdefault(entry.call_id, entry.metadata.get("path", ()))
+                    paths.setdefault(entry.call_id, entry.path)
                 if len(paths) == len(call_ids):
                     break
         return paths
@@ -420,13 +421,10 @@ class MissedCallsReader:
 
 
 def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
-    if (
-        isinstance(entry, ledgers.CallRequested | ledgers.CallReported)
-        and entry.metadata
-        and entry.metadata.get("path")
-    ):
-        return str(entry.metadata["path"][0][1])
-    return None
+    if not isinstance(entry, ledgers.CallRequested | ledgers.CallReported) or not entry.metadata:
+        return None
+    path = RequestView(entry.metadata).path
+    return str(path[0].tool_call_id) if path else None
 
 
 def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
@@ -434,7 +432,7 @@ def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
 
     A *finishing* call is retried to completion instead of undone, unless its parent call is undone.
     """
-    may_be_kept = is_finishing(logged.call.labels) and "outer" not in logged.entry
+    may_be_kept = is_finishing(logged.call.labels) and logged.request.parent_id is None
     return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)
 
 
@@ -474,9 +472,10 @@ def _should_report_completion(completed: Seen, depth: int) -> bool:
     """Always report successes. Skip failures nested in a fenced tool, since only that tool's code saw the call."""
     if isinstance(completed.state, Committed):
         return True
-    if "inside" in completed.entry:
-        return bool(completed.entry["inside"] <= depth)
-    return "outer" not in completed.entry or parse_call_kind(completed.entry["outer"]) == TRANSACTION
+    request = completed.request
+    if request.has_tool_depth:
+        return request.tool_depth <= depth
+    return request.parent_id is None or parse_call_kind(request.parent_id) == TRANSACTION
 
 
 def _make_completion_formatter(logged: Seen, unseen: Unseen) -> Callable[[str], str]:
@@ -491,7 +490,7 @@ def _make_undo_formatter(logged: Seen) -> Callable[[str], str]:
 
 def _make_is_missing(
     parent_path: CallPath, is_known: IsKnown, current_attempt_sites: Container[str], overridden: Container[str] = ()
-) -> Callable[[dict[str, Any]], bool]:
+) -> _IsModelCallMissing:
     """Build a predicate: is this ledger entry missing from the history of the agent at `parent_path`?
 
     - `is_known` consumes a result on each match, so it is consulted once per model call.
@@ -503,20 +502,20 @@ def _make_is_missing(
     is_known_by_call: dict[str, bool] = {}
     restored: set[str] = set()
 
-    def is_missing(entry: dict[str, Any]) -> bool:
-        path = entry.get("path", [])
-        if len(path) <= depth or path[:depth] != parent_path or entry["inside"] > depth:
+    def is_missing(entry: ledgers.CallRequested | RequestView) -> bool:
+        path = entry.path
+        if len(path) <= depth or path[:depth] != parent_path or entry.tool_depth > depth:
             return False
         site_id, tool_call_id, name = path[depth]
-        model_call = site_id or entry["call"]
+        model_call = site_id or entry.call_id
         if model_call not in is_known_by_call:
-            is_restored = any(is_known(new_id, name) for new_id in list_restored_ids(entry["call"]))
+            is_restored = any(is_known(new_id, name) for new_id in list_restored_ids(entry.call_id))
             is_known_by_call[model_call] = (
                 is_restored or is_known(tool_call_id, name) or site_id in current_attempt_sites
             )
             if is_restored:
                 restored.add(model_call)
-        return not is_known_by_call[model_call] or (entry["call"] in overridden and model_call not in restored)
+        return not is_known_by_call[model_call] or (entry.call_id in overridden and model_call not in restored)
 
     return is_missing
 
@@ -525,16 +524,16 @@ def _belongs_to_sub_agent(path: CallPath, parent_path: CallPath) -> bool:
     """Compare paths by tool name rather than id, because a sub-agent may keep its history across runs."""
     if len(path) <= len(parent_path):
         return False
-    return all(actual[2] == expected[2] for actual, expected in zip(path, parent_path, strict=False))
+    return all(actual.name == expected.name for actual, expected in zip(path, parent_path, strict=False))
 
 
 # ---- formatting one call ---------------------------------------------------------------------------------------------
 
 
 def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
-    _, tool_call_id, name = (logged.entry.get("path") or [("", "", "")])[0]
+    path = logged.request.path
+    _, tool_call_id, name = path[0] if path else ("", "", "")
     tool = tools.get(logged.call.tool)
-    outer = logged.entry.get("outer")
     return ListedCall(
         logged.call.call_id,
         _get_tool_name(logged, tool),
@@ -542,7 +541,7 @@ def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: boo
         tool_call_id,
         _decode_arguments(logged, tool),
         stands,
-        outer,
+        logged.request.parent_id,
     )
 
 
@@ -572,15 +571,15 @@ def _to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> Missed
     error = None
     if isinstance(logged.state, Committed) and logged.undo is None:
         result = _decode_result(logged.state, tool)
-        advice = _STEP_ADVICE if TOOL_CALL in logged.entry else DO_NOT_REPEAT
+        advice = _STEP_ADVICE if logged.request.is_step_call else DO_NOT_REPEAT
         notice = f"{_format_redacted(logged, tool)} was done.{advice} {_format_tag(logged)}"
     else:
         error = _build_error(logged, tool)
         notice = f"{_format_redacted(logged, tool)} was called. {error} {_format_tag(logged)}"
     # Calls made by application code have no path.
-    path = logged.entry.get("path", ())
-    _, tool_call_id, name = path[depth] if len(path) > depth else ("", *logged.entry.get(TOOL_CALL, ("", "")))
-    is_direct = len(path) == depth + 1 and logged.entry["direct"]
+    path = logged.request.path
+    _, tool_call_id, name = path[depth] if len(path) > depth else ("", *logged.request.step_tool_call)
+    is_direct = len(path) == depth + 1 and logged.request.is_direct
     arguments = _decode_arguments(logged, tool)
     return MissedCall(
         logged.state.call_id,

@@ -15,7 +15,6 @@ from epochfence.agents.history.model_messages import is_abort_message
 from epochfence.agents.history.rules import contains_return_value
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, parse_json_object
 from epochfence.calls.rollback import find_first_requests
-from epochfence.calls.turn_order import TURN_ID
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
 
@@ -42,12 +41,10 @@ def select_requests_to_check(
         for record in entries
         if isinstance(record.entry, TurnMark) and record.entry.bookmark
     }
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.metadata.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.path]
     if site_ids is not None:
-        requests = [request for request in requests if request.entry.metadata["path"][0][0] in site_ids]
-    unfinished = [
-        request for request in requests if request.number > end_by_turn.get(request.entry.metadata.get(TURN_ID, ""), 0)
-    ]
+        requests = [request for request in requests if request.entry.path[0].site_id in site_ids]
+    unfinished = [request for request in requests if request.number > end_by_turn.get(request.entry.turn_id or "", 0)]
     return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
 
 
@@ -55,7 +52,7 @@ def find_bypassed_requests(
     entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, tool_call_ids: Container[str]
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.metadata.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.path]
     return [request for request in requests if _get_tool_call_id(request) in tool_call_ids][-_MAX_CHECKED:]
 
 
@@ -80,4 +77,4 @@ def _reflects_outcome(result: Any, state: CallState | None) -> bool:
 
 
 def _get_tool_call_id(request: LedgerRecord[CallRequested]) -> str:
-    return str(request.entry.metadata["path"][0][1])
+    return str(request.entry.path[0].tool_call_id)

@@ -15,6 +15,7 @@ from epochfence.calls.conversations import count_seen_entries
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, ConversationEntry, TurnMark
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 _UNKNOWN_END_MESSAGE = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
@@ -43,7 +44,7 @@ async def fetch_end_bookmark(
     logged = LoggedConversation(
         calls=_collect_model_calls(entries, reader.agent),
         receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
-        effect_positions=[call.number for call in calls if call.may_stand and call.entry.get("path")],
+        effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
     if bookmark is not None:
@@ -63,15 +64,15 @@ def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], age
             isinstance(entry, CallRequested | CallReported)
             and entry.agent == agent
             and entry.metadata
-            and "path" in entry.metadata
+            and (request := RequestView(entry.metadata)).path
         ):
-            site_id, tool_call_id, name = entry.metadata["path"][0]
+            site_id, tool_call_id, name = request.path[0]
             call = LoggedCall(
                 position=record.number,
                 call_id=entry.call_id,
                 model_call_id=site_id or entry.call_id,
                 tool_call_key=(tool_call_id, name),
-                turn_key=entry.metadata.get("turn"),
+                turn_key=request.turn_digest,
             )
             calls.setdefault((site_id, entry.call_id), call)
     return list(calls.values())

@@ -14,15 +14,12 @@ from typing import Any
 
 from epochfence.calls import Calls, Ended
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversations import IS_AWAITED
 from epochfence.calls.runtime import Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallReported
+from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.system.bounded_dict import BoundedDict
-
-TOOL_CALL = "tool_call"
-"""Metadata key on a request made in a step. Its value is [tool_call_id, tool name]."""
 
 _MAX_TRACKED = 10_000
 
@@ -42,7 +39,7 @@ class StepOutcomes:
     async def wait(self, runtime: Calls, started: Started) -> Ended:
         """Wait for a call, and track whether its caller receives a success or stops waiting."""
         request = started.call.request
-        if request.conversation is None or TOOL_CALL not in request.note:
+        if request.conversation is None or not RequestView(request.note).is_step_call:
             return await self._wait_for_model_call(runtime, started)
         step = request.identity.step
         self._waiters_by_step[step] += 1
@@ -60,10 +57,10 @@ class StepOutcomes:
         return call_result
 
     async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
-        path = started.call.request.note.get("path")
+        path = RequestView(started.call.request.note).path
         if not path:
             return await runtime.wait(started)
-        root_site_id = path[0][0]
+        root_site_id = path[0].site_id
         self.stopped.pop(root_site_id, None)
         try:
             return await runtime.wait(started)
@@ -72,18 +69,18 @@ class StepOutcomes:
             raise
 
     def is_lost(
-        self, conversation: str, entry: Mapping[str, Any], is_known: Callable[[str, str], bool] | None
+        self, conversation: str, entry: RequestView, is_known: Callable[[str, str], bool] | None
     ) -> bool | None:
         """Return whether the application missed this ledger entry's outcome, or None while its caller is waiting.
 
         `is_known(tool_call_id, tool)` is the application's optional check for a result in its history.
         """
-        step = entry.get("step")
+        step = entry.step
         if step in self._waiters_by_step:
             return None
-        if is_known is not None and not is_known(*entry[TOOL_CALL]):
+        if is_known is not None and not is_known(*entry.step_tool_call):
             return True
-        if step is None or entry.get(IS_AWAITED) or (conversation, entry["call"]) in self._returned:
+        if step is None or entry.is_awaited or (conversation, entry.call_id) in self._returned:
             return False
         return is_known is None or step in self._cancelled_steps
 

@@ -86,7 +86,7 @@ class TextReceipts:
 
     def is_from_earlier_turn(self, logged: Seen, finished_count: int, *, has_older_bookmark: bool) -> bool:
         return self._salted_turn is None or text_turns.is_from_earlier_turn(
-            logged.entry,
+            logged.request,
             self._salted_turn,
             has_turn_ended=logged.number <= finished_count,
             has_older_bookmark=has_older_bookmark,
@@ -105,7 +105,5 @@ class TextReceipts:
         # Requests before the oldest receipt read may have receipts beyond the limit, so exclude them.
         cutoff = count_seen_entries(recent[-1].end_bookmark, head) if len(recent) == _MAX_RECEIPTS else 0
         return [
-            request
-            for request in requests
-            if request.number > end_by_turn.get(request.entry.metadata.get("turn", ""), cutoff)
+            request for request in requests if request.number > end_by_turn.get(request.entry.turn_digest or "", cutoff)
         ]

@@ -19,7 +19,7 @@ receipt is therefore trusted only if the history confirms it:
 If no rule applies, the call is restored as part of an earlier turn, so it is neither hidden nor mistaken for a new one.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from hashlib import sha256
@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 from epochfence.agents.history.attachments import hash_attachments
 from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
 from epochfence.protocol.conventions.ledgers import TurnReceipt
+from epochfence.protocol.conventions.request_metadata import RequestMetadata, build_digest_metadata
 
 
 class Exchange(NamedTuple):
@@ -78,9 +79,7 @@ class TextTurn:
 
     def to_fields(self) -> dict[str, str]:
         """Return the fields that tag a call's ledger entry with this turn."""
-        request = self.request
-        fields = {"turn": request.key, "message": request.message_id, "attachments": request.attachments}
-        return {name: digest for name, digest in fields.items() if digest}
+        return build_digest_metadata(self.request.key, self.request.message_id, self.request.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
         """Build the turn's receipt. `bookmark` comes from its last model request."""
@@ -253,14 +252,12 @@ def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: 
 
 
 def is_from_earlier_turn(
-    entry: Mapping[str, Any], turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
+    entry: RequestMetadata, turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
 ) -> bool:
     """Apply rule 4 to a call's ledger entry. An entry without a turn key counts as earlier."""
-    if entry.get("turn") != turn.request.key or digests_conflict(
-        entry.get("attachments", ""), turn.request.attachments
-    ):
+    if entry.turn_digest != turn.request.key or digests_conflict(entry.attachments_digest, turn.request.attachments):
         return True
-    has_same_id = entry.get("message") == turn.request.message_id
+    has_same_id = entry.message_digest == turn.request.message_id
     return has_turn_ended and not (has_older_bookmark or has_same_id)
 
 

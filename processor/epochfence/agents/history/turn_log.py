@@ -21,7 +21,6 @@ from epochfence.agents.history.text_receipts import TextReceipts
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversations import Seen
-from epochfence.calls.turn_order import DECLARED, TURN_ID
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
@@ -142,18 +141,18 @@ class TurnLog:
                 entry = record.entry
                 if isinstance(entry, TurnMark) and entry.turn == self._mark.previous_turn != self._mark.turn:
                     break
-                is_current = isinstance(entry, CallRequested) and entry.metadata.get(TURN_ID) == self._mark.turn
-                if is_current and not entry.metadata["inside"]:
+                is_current = isinstance(entry, CallRequested) and entry.turn_id == self._mark.turn
+                if is_current and not entry.tool_depth:
                     call_ids.add(entry.call_id)
         return call_ids
 
     def is_undone_since_stored(self, logged: Seen) -> bool:
         """Return whether the call was rolled back after its turn, whose stored text may still claim success."""
-        return logged.call.call_id in self._rolled_back_by_turn.get(logged.entry.get(TURN_ID, ""), ())
+        return logged.call.call_id in self._rolled_back_by_turn.get(logged.request.turn_id or "", ())
 
     def can_compare_ids(self, logged: Seen) -> bool:
         """Return whether turn ids alone can decide if the call belongs to the current turn."""
-        return self._turn.is_declared and bool(logged.entry.get(DECLARED) or self.is_in_current_turn(logged))
+        return self._turn.is_declared and bool(logged.request.is_turn_declared or self.is_in_current_turn(logged))
 
     def is_in_current_turn(self, logged: Seen) -> bool:
-        return self._mark is not None and logged.entry.get(TURN_ID) == self._mark.turn
+        return self._mark is not None and logged.request.turn_id == self._mark.turn

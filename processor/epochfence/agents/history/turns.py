@@ -18,10 +18,11 @@ from typing import Any, Self
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
 from epochfence.agents.history.text_turns import TextTurn, build_text_turn
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, hash_turn_id, validate_turn_id
+from epochfence.calls.turn_order import TurnId, hash_turn_id, validate_turn_id
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import TurnMark
+from epochfence.protocol.conventions.request_metadata import build_turn_metadata
 
 log = Logger()
 
@@ -127,12 +128,9 @@ class Turn:
 
     def to_fields(self, conversation: str) -> dict[str, Any]:
         """Return the fields that tag a call's ledger entry with this turn."""
-        fields: dict[str, Any] = {}
-        if self.ids is not None:
-            fields[TURN_ID] = hash_turn_id(conversation, self.ids.turn)
-        if self.is_declared:
-            fields[DECLARED] = True
-        elif text_turn := self.texts():
+        turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
+        fields = build_turn_metadata(turn_id, is_declared=self.is_declared)
+        if not self.is_declared and (text_turn := self.texts()):
             fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()
         return fields
 

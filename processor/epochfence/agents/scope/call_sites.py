@@ -20,7 +20,6 @@ from hashlib import sha256
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import Block, find_block_frame, walk_stack
 from epochfence.agents.tool_options import FencedTool, FenceInterface
@@ -31,6 +30,11 @@ from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError, require_callable
+from epochfence.protocol.conventions.request_metadata import (
+    ModelCallRef,
+    build_model_call_metadata,
+    build_step_metadata,
+)
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -215,12 +219,12 @@ class CallSite(NamedTuple):
         for model_call in self.model_calls:
             model_call.request_count += 1
         if self.model_calls:
-            metadata = {"path": self.path, "direct": is_direct, "inside": self.tool_depth}
+            metadata = build_model_call_metadata(self.path, self.tool_depth, is_direct=is_direct)
             find_turn = self.model_calls[0].call.turn
             turn = None if find_turn is None else find_turn()
             return metadata if turn is None else metadata | turn.to_fields(self.conversation() or "")
         if self.tool_call_id is not None and self.running_tool is None:
-            return {TOOL_CALL: [self.tool_call_id, tool]}
+            return build_step_metadata(self.tool_call_id, tool)
         return {}
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
@@ -229,14 +233,14 @@ class CallSite(NamedTuple):
         return identity
 
     @property
-    def path(self) -> list[list[str]]:
-        """One [site id, tool_call_id, tool name] per enclosing model call. The site id is a hash of its identity."""
+    def path(self) -> list[ModelCallRef]:
+        """The enclosing model calls, outermost first."""
         path = []
         for model_call in self.model_calls:
             site_id = ""
             with suppress(UsageError):
                 site_id = short_hash(model_call.call.identity().call_id)
-            path.append([site_id, model_call.call.tool_call_id, model_call.call.name])
+            path.append(ModelCallRef(site_id, model_call.call.tool_call_id, model_call.call.name))
         return path
 
 
@@ -447,7 +451,7 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
         blocks=(),
     )
     if parent_calls:
-        parent_calls[-1].sub_agent_sites.add(site.path[-1][0])
+        parent_calls[-1].sub_agent_sites.add(site.path[-1].site_id)
     return site
 
 

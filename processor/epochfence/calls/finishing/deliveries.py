@@ -31,6 +31,7 @@ from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
+from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
 
 DELIVERY_RETENTION_S = 24 * 3600
@@ -38,7 +39,6 @@ _READ_WINDOW = 1_000
 """Replicas read only this many recent entries. A pending call is rewritten before it falls out of the window."""
 _MAX_PENDING = _READ_WINDOW // 4
 _FLUSH_TIMEOUT_S = 10.0
-_STORED_FIELDS = ("digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for")
 
 
 class RemoteClient(Protocol):
@@ -51,7 +51,7 @@ class RemoteClient(Protocol):
 
 @dataclass(eq=False)
 class Delivery:
-    """A call whose outcome must be delivered to a client. The names in `_STORED_FIELDS` are ledger keys."""
+    """A call whose outcome must be delivered to a client. `build_delivery_metadata` stores fields by their names."""
 
     call_id: str
     tool: str
@@ -154,7 +154,9 @@ class DeliveryTracker:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
         if self.pending.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
-            self._append_in_background(CallReported(delivery.call_id, self._agent, {"by": self._replica_id}))
+            self._append_in_background(
+                CallReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
+            )
 
     def record_client_write(self, environment: str, digest: str) -> None:
         """Mark the account's latest peer request as followed by a different write, so that a repeat is no retry."""
@@ -163,8 +165,8 @@ class DeliveryTracker:
             newest.has_write_after = True
 
     def _build_metadata(self, delivery: Delivery) -> dict[str, Any]:
-        stored = {name: getattr(delivery, name) for name in _STORED_FIELDS}
-        return stored | {"by": self._replica_id, "at_ms": self._call_log.now_ms() - round(delivery.age_s * 1000)}
+        requested_at_ms = self._call_log.now_ms() - round(delivery.age_s * 1000)
+        return build_delivery_metadata(delivery, self._replica_id, requested_at_ms)
 
     def _append_in_background(self, entry: ConversationEntry) -> "asyncio.Task[None]":
 
@@ -218,20 +220,29 @@ class DeliveryTracker:
         if not isinstance(entry, CallRequested | CallUnreported | CallReported) or entry.metadata is None:
             return
         existing = self.pending.get(entry.call_id) or self._peer_requests.get(entry.call_id)
-        if entry.metadata["by"] == self._replica_id or (existing is not None and existing.has_client):
+        stored = DeliveryView(entry.metadata)
+        if stored.replica_id == self._replica_id or (existing is not None and existing.has_client):
             return
         self._peer_requests.pop(entry.call_id, None)
         if isinstance(entry, CallReported):
             self.pending.pop(entry.call_id, None)
             return
-        at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - entry.metadata["at_ms"]) / 1000
+        at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
         delivery = existing or Delivery(
-            entry.call_id, entry.tool, at_s, **{name: entry.metadata[name] for name in _STORED_FIELDS}
+            entry.call_id,
+            entry.tool,
+            at_s,
+            stored.digest,
+            stored.environment,
+            stored.stable_name,
+            stored.timeout_ms,
+            stored.has_write_after,
+            stored.refused_for,
         )
         delivery.entry_number = record.number
         if isinstance(entry, CallUnreported):
-            delivery.has_write_after = entry.metadata["has_write_after"]
-            delivery.refused_for = entry.metadata["refused_for"]
+            delivery.has_write_after = stored.has_write_after
+            delivery.refused_for = stored.refused_for
             self.pending[entry.call_id] = delivery
             return
         self.record_client_write(delivery.environment, delivery.digest)

@@ -263,10 +263,10 @@ class Rollbacks:
         """
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
-        entries = await self._call_log.read_records(head, selection.after_entry)
-        first_entry_ms = min((entry.at_ms for entry in entries), default=head.now_ms)
+        append_times_ms = await ledger.read_append_times_ms(head, selection.after_entry)
+        first_entry_ms = min(append_times_ms, default=head.now_ms)
         # The missing entries have been archived.
-        if len(entries) < head.count - selection.after_entry:
+        if len(append_times_ms) < head.count - selection.after_entry:
             return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
         if selection.after_entry:
             return None

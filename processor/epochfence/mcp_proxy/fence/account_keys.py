@@ -7,14 +7,11 @@ another account's call may still be in effect:
 1. The new call is rejected if the accounts differ only in their token, the arguments are equal, and the other token is
    no longer in use.
 2. Otherwise it runs, with a warning if either the accounts or the arguments could be the same.
-
-In a ledger entry, `lasting` is the account's digest without its tokens, and `by` is the config's `account` setting.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from epochfence.calls import Key
 from epochfence.calls.call_log import CallLog, CallState, parse_json_object
@@ -26,6 +23,7 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import Schema, get_properties
+from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 from epochfence.protocol.events import ToolCall
 
 _MAX_ACCOUNTS_CHECKED = 16
@@ -63,11 +61,7 @@ class AccountKey(Key):
         self._read_body = read_body
         self._is_account_active = is_account_active
         self._account_name = session.account.name
-        self._ledger_entry = {
-            "account": session.account.name,
-            "lasting": session.account.stable_name,
-            "by": server.account,
-        }
+        self._ledger_entry = AccountEntry(session.account.name, session.account.stable_name, server.account)
         self._is_resolved = False
         self._schema = schema
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
@@ -92,7 +86,7 @@ class AccountKey(Key):
         other_entries, _ = await asyncio.gather(self._register_account(calls), self._use_legacy_ids_if_needed(calls))
         if other_entries and await self._find_call_with_effect(calls, self._account_name) is None:
             for entry in other_entries:
-                if (state := await self._find_call_with_effect(calls, entry["account"])) is not None:
+                if (state := await self._find_call_with_effect(calls, entry.account)) is not None:
                     await self._reject_or_warn(calls, entry, state)
 
     async def _use_legacy_ids_if_needed(self, call_log: CallLog) -> None:
@@ -102,23 +96,21 @@ class AccountKey(Key):
             self._account_name = ""
             self.first_id = self.run_id(0)
 
-    async def _register_account(self, call_log: CallLog) -> list[dict[str, Any]]:
+    async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
         """Add this account to the key's ledger, and return the latest entry of each other account."""
-        ledger_name = f"accounts/{self._build_call_id('', 0)}"
-        head = await call_log.append(ledger_name, self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
+        ledger = call_log.ledger(accounts_ledger(self._build_call_id("", 0)))
+        head = await ledger.append(self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
         entries = [
-            entry.fields for entry in await call_log.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
+            record.entry for record in await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
         ]
         if self._ledger_entry in entries:
             # Already registered, so only extend the ledger's retention.
-            await call_log.fetch_head(ledger_name, keep_ms=_LEDGER_RETENTION_MS)
+            await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)
         else:
-            await call_log.append(ledger_name, self._ledger_entry, keep_ms=_LEDGER_RETENTION_MS)
-        entry_by_account = {
-            entry["account"]: entry for entry in entries if entry["account"] != self._ledger_entry["account"]
-        }
+            await ledger.append(self._ledger_entry, keep_ms=_LEDGER_RETENTION_MS)
+        entry_by_account = {entry.account: entry for entry in entries if entry.account != self._ledger_entry.account}
         return list(entry_by_account.values())
 
     async def _find_call_with_effect(self, call_log: CallLog, account: str) -> CallState | None:
@@ -126,16 +118,17 @@ class AccountKey(Key):
         state = await find_run_with_effect(call_log, partial(self._build_call_id, account), newest_run_number)
         return state if state is not None and await call_log.may_have_effect(state.call_id) else None
 
-    async def _reject_or_warn(self, call_log: CallLog, other_entry: dict[str, Any], state: CallState) -> None:
+    async def _reject_or_warn(self, call_log: CallLog, other_entry: AccountEntry, state: CallState) -> None:
         """Apply the rules in the module docstring to another account's call."""
         # Digests computed under different `account` settings are not comparable, so assume that they may match.
         may_be_same_account = (
-            other_entry["lasting"] == self._ledger_entry["lasting"] or other_entry["by"] != self._ledger_entry["by"]
+            other_entry.stable_name == self._ledger_entry.stable_name
+            or other_entry.account_setting != self._ledger_entry.account_setting
         )
         has_same_arguments = (
             self._read_body(await _fetch_arguments(call_log, state)).get("arguments") == self._body["arguments"]
         )
-        if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry["account"]):
+        if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry.account):
             raise PerhapsRepeatedError("a client with another token has made the same call")
         if may_be_same_account or has_same_arguments:
             self._session.warn(
@@ -149,7 +142,7 @@ class AccountKey(Key):
         call_environment = parse_json_object(await _fetch_arguments(call_log, state)).get(
             "environment", account.environment
         )
-        if self._ledger_entry["by"] is None and not account.owns(call_environment):
+        if self._ledger_entry.account_setting is None and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
 

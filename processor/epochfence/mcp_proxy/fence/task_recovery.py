@@ -23,17 +23,14 @@ from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import RUNNING_STATUSES, ServerTask
 from epochfence.mcp_proxy.transport.token_owners import short_digest
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.proxy_entries import TaskEntry, task_ledger
 from epochfence.system.asyncio_compat import timeout
 
 _MAX_ENTRIES_CHECKED = 16
 """A server may reuse a task id, so a ledger can have several entries."""
 _STORED_TASK_FIELDS = ("createdAt", "lastUpdatedAt", "ttlMs", "pollIntervalMs")
 _RECORD_TIMEOUT_S = 10.0
-
-
-def _ledger_name(server: ServerConfig, task_id: str) -> str:
-    """The task id is hashed, because knowing it may be enough to read the task."""
-    return f"task/{server.name}/{short_digest(task_id)}"
 
 
 async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
@@ -43,11 +40,13 @@ async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: S
     """
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
-    entry = {"call": [run.call_id, run.incarnation], "tool": run.tool.name, "task": state}
-    entry |= {"environment": account.environment, "lasting": account.stable_name}
+    entry = TaskEntry(
+        CallRef(run.call_id, run.incarnation), run.tool.name, state, account.environment, account.stable_name
+    )
+    ledger = call_log.ledger(task_ledger(server.name, short_digest(task.task_id)))
     with suppress(ClusterError, TimeoutError):
         async with timeout(_RECORD_TIMEOUT_S):
-            await call_log.append(_ledger_name(server, task.task_id), entry, keep_ms=task.retention_ms)
+            await ledger.append(entry, keep_ms=task.retention_ms)
         return True
     return False
 
@@ -72,12 +71,13 @@ async def recover_task(
     read_body: Callable[[bytes | None], CallValues],
 ) -> RecoveredTask | None:
     """Reconstruct a task, or return None if the server should respond. Raises ClusterError or ServerGoneError."""
-    head = await runtime.log.fetch_head(_ledger_name(server, task_id))
-    entries = [] if head is None else await runtime.log.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
+    ledger = runtime.log.ledger(task_ledger(server.name, short_digest(task_id)))
+    head = await ledger.fetch_head()
+    records = [] if head is None else await ledger.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
     stable_name = session.account.stable_name
     # Candidates may belong to this client under a previous token. Those with its environment certainly are its own.
-    candidates = [entry.fields for entry in entries if entry.fields["lasting"] == stable_name or server.account == []]
-    own_entries = [entry for entry in candidates if session.account.owns(entry["environment"])]
+    candidates = [record.entry for record in records if record.entry.stable_name == stable_name or server.account == []]
+    own_entries = [entry for entry in candidates if session.account.owns(entry.environment)]
     server_state: RpcMessage = {}
     if candidates and not own_entries:  # only the server knows whether this client may see the task
         with suppress(SignInNeededError):
@@ -85,8 +85,8 @@ async def recover_task(
     if not own_entries and not server_state:
         return None
     entry = (own_entries or candidates)[-1]
-    call_id, incarnation = entry["call"]
-    task = {"taskId": task_id, **entry["task"]}
+    call_id, incarnation = entry.call
+    task = {"taskId": task_id, **entry.task_state}
     state, undo_state = await runtime.log.fetch_with_undo(await runtime.log.fetch_state(call_id))
     # `Permit` means still running. A different incarnation means that the call expired and its id was reused.
     if isinstance(state, Permit) and state.incarnation == incarnation:
@@ -100,7 +100,7 @@ async def recover_task(
         result = read_body(state.payload)
     else:
         result = model_messages.build_error_result(
-            _describe_unsuccessful_call(entry["tool"].partition("/")[2], state, undo_state)
+            _describe_unsuccessful_call(entry.tool.partition("/")[2], state, undo_state)
         )
     return RecoveredTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
 

@@ -6,9 +6,10 @@ starts the next attempt, and a call is either kept or undone, never both. A call
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Self
+from typing import Annotated
 
-from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoLeaseEntry
+from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
+from epochfence.protocol.conventions.ledgers import CallRef, Ledger, UndoLeaseEntry
 
 IMPLICIT_FIRST_LEASE = -1
 """A `lease_until_ms` that leaves the first attempt's default lease in force, if the writer lacks the timeout."""
@@ -33,42 +34,24 @@ class AttemptOutcome(StrEnum):
     """The effect is no longer wanted. The call is undone or escalated."""
 
 
+def _parse_outcome(stored: str | None) -> AttemptOutcome | None:
+    return None if stored is None else AttemptOutcome(stored)
+
+
 @dataclass(frozen=True, slots=True)
-class Attempts:
+class Attempts(MappedEntry):
     """A call's retry state. Times use the log's clock."""
 
-    started_count: int = 1
-    lease_until_ms: int = 0
+    started_count: Annotated[int, JsonKey("begun", required=True)] = 1
+    lease_until_ms: Annotated[int, JsonKey("runs_until_ms", required=True)] = 0
     """When the running attempt's lease expires unless renewed, or 0 if no attempt is running."""
-    lands_until_ms: int = 0
+    lands_until_ms: Annotated[int, JsonKey(required=True)] = 0
     """An attempt that has ended or lost its lease may still take effect at the backend until this time."""
-    outcome: AttemptOutcome | None = None
-    result_seq: int | None = None
+    outcome: Annotated[AttemptOutcome | None, JsonKey("ending", parse=_parse_outcome, required=True)] = None
+    result_seq: Annotated[int | None, JsonKey("answer_seq", required=True)] = None
     """For KEPT: the `seq` of the decision whose dispatch carries the result."""
     retry_after_ms: int = 0
     """The earliest time for the next attempt, as requested by the backend."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return {
-            "begun": self.started_count,
-            "runs_until_ms": self.lease_until_ms,
-            "lands_until_ms": self.lands_until_ms,
-            "ending": self.outcome,
-            "answer_seq": self.result_seq,
-            **({"retry_after_ms": self.retry_after_ms} if self.retry_after_ms else {}),
-        }
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        outcome = None if fields["ending"] is None else AttemptOutcome(fields["ending"])
-        return cls(
-            fields["begun"],
-            fields["runs_until_ms"],
-            fields["lands_until_ms"],
-            outcome,
-            fields["answer_seq"],
-            fields.get("retry_after_ms", 0),
-        )
 
 
 def attempts_ledger(call_ref: CallRef) -> Ledger[Attempts]:

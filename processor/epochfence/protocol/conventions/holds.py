@@ -18,9 +18,10 @@ never writes releases.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
-from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Fields, Ledger
+from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
+from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Ledger
 
 
 class Holder(NamedTuple):
@@ -108,20 +109,17 @@ def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class LastReleased:
+class LastReleased(MappedEntry):
     """A call whose last hold a rollback is about to release. `result_seq` is as in `NestedCallEntry`."""
 
-    call_id: str
+    call_id: Annotated[str, JsonKey("call")]
     tool: str
-    result_seq: int | None
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"call": self.call_id, "tool": self.tool, "note": self.result_seq}
+    result_seq: Annotated[int | None, JsonKey("note")]
 
 
 def last_released_ledger(group: str) -> Ledger[LastReleased]:
     """Return the ledger in which a rollback finds shared calls still to undo once their last holder is undone."""
-    return Ledger(f"last-released/{group}", lambda fields: LastReleased(fields["call"], fields["tool"], fields["note"]))
+    return Ledger(f"last-released/{group}", LastReleased.from_fields)
 
 
 @dataclass(slots=True)

@@ -7,17 +7,18 @@ The factory functions here do no I/O: each returns a `Ledger`, a name paired wit
 `conversation("chat-7")` describes the ledger `conversation/chat-7`, in which a `CallRequested` is stored as the JSON
 object `{"call": "c1", "tool": "book", "agent": "travel"}`. Readers ignore unknown keys and skip unknown entries.
 
-The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names.
+The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names. A `MappedEntry`
+stores one key per field, in field order, and omits optional fields that are unset.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Annotated, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
 
+from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
+from epochfence.protocol.conventions.request_metadata import IS_AWAITED, RequestMetadata
 from epochfence.protocol.events import MAX_LABEL_BYTES
-
-Fields = Mapping[str, Any]
 
 RESOURCE_PREFIX: Final = "resource/"
 KEY_PREFIX: Final = "key/"
@@ -75,15 +76,8 @@ class CallRef(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class EmptyEntry:
+class EmptyEntry(MappedEntry):
     """The entry type of a ledger that is used only as a flag (open or closed)."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return {}
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        return cls()
 
 
 def to_label(text: str) -> str:
@@ -107,7 +101,7 @@ def _parse_optional_ref(stored: Any) -> CallRef | None:
 
 
 @dataclass(frozen=True, slots=True)
-class CallRequested:
+class CallRequested(RequestMetadata):
     """A call was requested. Repeat requests are recorded too, so the call may belong to another conversation."""
 
     call_id: str
@@ -135,41 +129,36 @@ class CallRequested:
             **_drop_none(step=self.step, first=self.first_run, target=self.request_digest),
         }
 
+    def to_request_dict(self, *, is_awaited: bool) -> dict[str, Any]:
+        """Return the request as the callback of `Calls.unseen` receives it."""
+        return self.to_fields() | {IS_AWAITED: is_awaited}
+
 
 @dataclass(frozen=True, slots=True)
-class CallRolledBack:
+class CallRolledBack(MappedEntry):
     """A successful call is being rolled back. Written before the undo, so that the model is always notified."""
 
-    call_id: str
+    call_id: Annotated[str, JsonKey("taken_back")]
     tool: str
     agent: str
 
-    def to_fields(self) -> dict[str, Any]:
-        return {"taken_back": self.call_id, "tool": self.tool, "agent": self.agent}
-
 
 @dataclass(frozen=True, slots=True)
-class CallWaiting:
+class CallWaiting(MappedEntry):
     """A call is waiting to send its ToolCall. A later rollback prevents it from starting."""
 
-    tool: str
+    tool: Annotated[str, JsonKey("waits")]
     agent: str
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"waits": self.tool, "agent": self.agent}
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackStarted:
+class RollbackStarted(MappedEntry):
     """A rollback started. It covers only calls recorded before this entry."""
 
-    call_id: str
+    call_id: Annotated[str, JsonKey("rollback")]
     agent: str
     supersedes: bool = False
     """Whether it also ends the conversation's current exclusive run."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return _drop_none(rollback=self.call_id, agent=self.agent, supersedes=self.supersedes or None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +197,10 @@ class CallReported:
         return _drop_none(
             told=self.call_id, agent=self.agent, request=None if self.metadata is None else dict(self.metadata)
         )
+
+    def to_request_dict(self) -> dict[str, Any]:
+        """Return the repeat request as the callback of `Calls.unseen` receives it."""
+        return {**(self.metadata or {}), "call": self.call_id}
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,11 +266,11 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     if "told" in fields:
         return CallReported(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
-        return CallRolledBack(fields["taken_back"], fields["tool"], agent)
+        return CallRolledBack.from_fields(fields)
     if "waits" in fields:
-        return CallWaiting(fields["waits"], agent)
+        return CallWaiting.from_fields(fields)
     if "rollback" in fields:
-        return RollbackStarted(fields["rollback"], agent, fields.get("supersedes", False))
+        return RollbackStarted.from_fields(fields)
     return TurnMark.from_fields(fields)
 
 
@@ -290,7 +283,7 @@ def conversation(name: str) -> Ledger[ConversationEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class TurnReceipt:
+class TurnReceipt(MappedEntry):
     """The fingerprint of a completed turn, used to recognise it when the application supplies no turn ids.
 
     All fields except the bookmarks (positions in the conversation ledger) are digests.
@@ -302,9 +295,9 @@ class TurnReceipt:
     """The newest user message."""
     base: str
     """The user messages answered before this turn."""
-    bookmark: str | None
+    bookmark: str | None = None
     """The position seen by the turn's last model request."""
-    end_bookmark: str | None = None
+    end_bookmark: Annotated[str | None, JsonKey("end")] = None
     """The position at the end of the turn, which may include a call that the model never saw."""
     reply: str = ""
     """The model's final text."""
@@ -317,35 +310,6 @@ class TurnReceipt:
     message: str = ""
     """The framework's id for the user message."""
 
-    def to_fields(self) -> dict[str, Any]:
-        return _drop_none(
-            turn=self.turn,
-            text=self.text,
-            base=self.base,
-            bookmark=self.bookmark,
-            end=self.end_bookmark,
-            reply=self.reply or None,
-            tool_call=self.tool_call or None,
-            base_reply=self.base_reply or None,
-            attachments=self.attachments or None,
-            message=self.message or None,
-        )
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        return cls(
-            fields["turn"],
-            fields["text"],
-            fields["base"],
-            fields.get("bookmark"),
-            fields.get("end"),
-            fields.get("reply", ""),
-            fields.get("tool_call", ""),
-            fields.get("base_reply", ""),
-            fields.get("attachments", ""),
-            fields.get("message", ""),
-        )
-
 
 def receipts(agent: str, conversation_id: str) -> Ledger[TurnReceipt]:
     return Ledger(f"receipts/{agent}{to_label(conversation_id)}", TurnReceipt.from_fields)
@@ -355,20 +319,13 @@ def receipts(agent: str, conversation_id: str) -> Ledger[TurnReceipt]:
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryAddition:
+class HistoryAddition(MappedEntry):
     """Items that an adapter appended to a model request, but that the framework's history cannot store."""
 
-    history_digest: str
-    items: list[Any]
+    history_digest: Annotated[str, JsonKey("after")]
+    items: Annotated[list[Any], JsonKey(parse=list)]
     replaces: bool = False
     """Whether this supersedes earlier additions with the same `history_digest`."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"after": self.history_digest, "items": self.items, **_drop_none(replaces=self.replaces or None)}
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        return cls(fields["after"], list(fields["items"]), fields.get("replaces", False))
 
 
 def history_additions(agent: str, conversation_id: str) -> Ledger[HistoryAddition]:
@@ -379,21 +336,14 @@ def history_additions(agent: str, conversation_id: str) -> Ledger[HistoryAdditio
 
 
 @dataclass(frozen=True, slots=True)
-class NestedCallEntry:
+class NestedCallEntry(MappedEntry):
     """A call was requested inside a parent call. When it ends, a second entry adds `result_seq`."""
 
-    call_id: str
+    call_id: Annotated[str, JsonKey("call")]
     tool: str
-    parent_id: str
-    result_seq: int | None = None
+    parent_id: Annotated[str, JsonKey("outer")]
+    result_seq: Annotated[int | None, JsonKey("note")] = None
     """The `seq` of the decision with the result, or NOTHING_TO_UNDO. Locates the call after its record expires."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return _drop_none(call=self.call_id, tool=self.tool, outer=self.parent_id, note=self.result_seq)
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        return cls(fields["call"], fields["tool"], fields["outer"], fields.get("note"))
 
 
 def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
@@ -480,48 +430,23 @@ def tool_start(call_ref: CallRef) -> Ledger[StartEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class UndoLeaseEntry:
+class UndoLeaseEntry(MappedEntry):
     """A compensation's state, written when a process acquires or releases its lease. Times use the log's clock."""
 
-    key: str = ""
+    key: Annotated[str, JsonKey(keep_empty=True)] = ""
     """The compensation's idempotency key. A late result changes it, which resets `completed_stage`."""
-    completed_stage: int = 0
-    doubt_until_ms: int = 0
+    completed_stage: Annotated[int, JsonKey("done", keep_empty=True)] = 0
+    doubt_until_ms: Annotated[int, JsonKey(keep_empty=True)] = 0
     """A failed attempt may still take effect until this time."""
-    lease_until_ms: int = 0
+    lease_until_ms: Annotated[int, JsonKey("runs_until_ms")] = 0
     """0 if no process is running the undo."""
-    refusal_reason: str | None = None
+    refusal_reason: Annotated[str | None, JsonKey("refused")] = None
     """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
     """The epoch of the refused compensation. None in entries from 0.3.0."""
-    failed_attempt_seq: int = 0
+    failed_attempt_seq: Annotated[int, JsonKey("failed_try")] = 0
     """If the attempt failed: the `seq` of the dispatch or earlier failure that triggered it."""
-    failed_at_ms: int = 0
-
-    def to_fields(self) -> dict[str, Any]:
-        return _drop_none(
-            key=self.key,
-            done=self.completed_stage,
-            doubt_until_ms=self.doubt_until_ms,
-            runs_until_ms=self.lease_until_ms or None,
-            refused=self.refusal_reason,
-            refused_epoch=self.refused_epoch,
-            failed_try=self.failed_attempt_seq or None,
-            failed_ms=self.failed_at_ms or None,
-        )
-
-    @classmethod
-    def from_fields(cls, fields: Fields) -> Self:
-        return cls(
-            key=fields.get("key", ""),
-            completed_stage=fields.get("done", 0),
-            doubt_until_ms=fields.get("doubt_until_ms", 0),
-            lease_until_ms=fields.get("runs_until_ms", 0),
-            refusal_reason=fields.get("refused"),
-            refused_epoch=fields.get("refused_epoch"),
-            failed_attempt_seq=fields.get("failed_try", 0),
-            failed_at_ms=fields.get("failed_ms", 0),
-        )
+    failed_at_ms: Annotated[int, JsonKey("failed_ms")] = 0
 
 
 def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:
@@ -533,18 +458,15 @@ def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackIndexEntry:
+class RollbackIndexEntry(MappedEntry):
     """Maps call_ids to the `seq` of their result decision, or to NOTHING_TO_UNDO. Later entries win."""
 
-    result_seqs: Mapping[str, int]
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"notes": self.result_seqs}
+    result_seqs: Annotated[Mapping[str, int], JsonKey("notes", parse=dict)]
 
 
 def rollback_index(group: str) -> Ledger[RollbackIndexEntry]:
     """Return the ledger that lets `group` (a rollback, or a parent's undo) find calls that expire while it runs."""
-    return Ledger(f"reach/{group}", lambda fields: RollbackIndexEntry(dict(fields["notes"])))
+    return Ledger(f"reach/{group}", RollbackIndexEntry.from_fields)
 
 
 def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
@@ -556,65 +478,53 @@ def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class NewestRun:
+class NewestRun(MappedEntry):
     """The latest run of a reused deduplication key. No earlier run has a remaining effect."""
 
-    number: int
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"run": self.number}
+    number: Annotated[int, JsonKey("run", parse=int)]
 
 
 def key_runs(first_id: str) -> Ledger[NewestRun]:
     """Return the ledger of a key's runs. `first_id` is the call_id of the first run."""
-    return Ledger(KEY_PREFIX + first_id, lambda fields: NewestRun(int(fields["run"])))
+    return Ledger(KEY_PREFIX + first_id, NewestRun.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
-class KeyUse:
+class KeyUse(MappedEntry):
     """The oldest incarnation of a call_id that may have had an effect, or None if there is none."""
 
     incarnation: int | None
-    inherited_key: str | None = None
+    inherited_key: Annotated[str | None, JsonKey("key")] = None
     """The idempotency key of an earlier run that may have had the effect. This run reuses it."""
 
     def is_used_by_other_call(self, call_ref: CallRef) -> bool:
         return self.inherited_key is not None or self.incarnation not in (None, call_ref.incarnation)
 
-    def to_fields(self) -> dict[str, Any]:
-        return {"incarnation": self.incarnation, **_drop_none(key=self.inherited_key)}
-
 
 def key_use(call_id: str) -> Ledger[KeyUse]:
     """Return the ledger for one run of a key. KEY_PREFIX makes archiving preserve its newest entry."""
-    return Ledger(f"{KEY_PREFIX}~used/{call_id}", lambda fields: KeyUse(fields["incarnation"], fields.get("key")))
+    return Ledger(f"{KEY_PREFIX}~used/{call_id}", KeyUse.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
-class EqualCall:
+class EqualCall(MappedEntry):
     """A call without resources that was made after an identical call was undone."""
 
-    call_id: str
-
-    def to_fields(self) -> dict[str, Any]:
-        return {"call": self.call_id}
+    call_id: Annotated[str, JsonKey("call")]
 
 
 def equal_calls(scope: str, digest: bytes) -> Ledger[EqualCall]:
     """Return the ledger shared by calls with the same tool or MCP server (`scope`) and argument digest."""
-    return Ledger(f"equal/{digest.hex()}/{scope}", lambda fields: EqualCall(fields["call"]))
+    return Ledger(f"equal/{digest.hex()}/{scope}", EqualCall.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
-class Heartbeat:
+class Heartbeat(MappedEntry):
     """A liveness signal from a running tool. Its time is the ledger entry's timestamp."""
 
-    paused_ms: int = 0
+    paused_ms: Annotated[int, JsonKey(parse=int)] = 0
     """Total time spent waiting for undos of nested calls, which extends the deadline."""
-
-    def to_fields(self) -> dict[str, Any]:
-        return _drop_none(paused_ms=self.paused_ms or None)
 
 
 def heartbeats(call_ref: CallRef) -> Ledger[Heartbeat]:
-    return Ledger(f"heartbeats/{call_ref}", lambda fields: Heartbeat(int(fields.get("paused_ms", 0))))
+    return Ledger(f"heartbeats/{call_ref}", Heartbeat.from_fields)

@@ -1,0 +1,73 @@
+"""The entries that the MCP proxy stores in ledgers (named append-only lists in the log).
+
+They identify a client's account by digests of its credentials. Clients with the same `environment` certainly share an
+account. `stable_name` survives token rotation, so clients with the same value may share one.
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
+from epochfence.protocol.conventions.ledgers import CallRef, Ledger
+from epochfence.protocol.conventions.request_metadata import MetadataKey
+
+
+@dataclass(frozen=True, slots=True)
+class AccountEntry(MappedEntry):
+    """An account used a deduplication key. `account_setting` is the `account` option of the proxy's config."""
+
+    account: str
+    stable_name: Annotated[str | None, JsonKey("lasting")]
+    account_setting: Annotated[list[str] | None, JsonKey("by")]
+
+
+def accounts_ledger(call_id: str) -> Ledger[AccountEntry]:
+    """Return the ledger of the accounts that used a key. `call_id` is the key's first id, without an account."""
+    return Ledger(f"accounts/{call_id}", AccountEntry.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskEntry(MappedEntry):
+    """Links an MCP task (a long-running tool call that the client polls) to its fenced call."""
+
+    call: Annotated[CallRef, JsonKey(parse=CallRef._make)]
+    tool: str
+    task_state: Annotated[Fields, JsonKey("task")]
+    environment: str
+    stable_name: Annotated[str | None, JsonKey("lasting")]
+
+
+def task_ledger(server: str, task_id_digest: str) -> Ledger[TaskEntry]:
+    """Return a task's ledger. The task id is hashed, because knowing it may be enough to read the task."""
+    return Ledger(f"task/{server}/{task_id_digest}", TaskEntry.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryView:
+    """Typed access to the metadata that stores a `Delivery`: a call whose outcome must reach a client.
+
+    Reading a missing key raises KeyError. A `CallReported` entry has only `replica_id`.
+    """
+
+    metadata: Fields
+
+    digest = MetadataKey[str]("digest")
+    environment = MetadataKey[str]("environment")
+    stable_name = MetadataKey[str | None]("lasting")
+    timeout_ms = MetadataKey[int]("timeout_ms")
+    has_write_after = MetadataKey[bool]("has_write_after")
+    refused_for = MetadataKey[list[str]]("refused_for")
+    replica_id = MetadataKey[str]("by")
+    requested_at_ms = MetadataKey[int]("at_ms")
+
+
+_DELIVERY_ATTRIBUTES = ("digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for")
+
+
+def build_delivery_metadata(delivery: object, replica_id: str, requested_at_ms: int) -> dict[str, Any]:
+    stored = {name: getattr(delivery, name) for name in _DELIVERY_ATTRIBUTES}
+    return stored | {"by": replica_id, "at_ms": requested_at_ms}
+
+
+def build_received_metadata(replica_id: str) -> dict[str, Any]:
+    return {"by": replica_id}

@@ -1,0 +1,70 @@
+"""The stored form of request metadata and of the MCP proxy's entries."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from epochfence.protocol.conventions import proxy_entries, request_metadata
+from epochfence.protocol.conventions.ledgers import CallRef, CallReported, CallRequested
+from epochfence.protocol.conventions.request_metadata import ModelCallRef, RequestView
+
+
+def test_model_call_metadata_round_trips():
+    path = [ModelCallRef("s", "c1", "book")]
+    metadata = request_metadata.build_model_call_metadata(path, 0, is_direct=True)
+    metadata |= request_metadata.build_turn_metadata("t", is_declared=True)
+    metadata |= request_metadata.build_digest_metadata("d", "m", "")
+    entry = CallRequested("c", "book", "", metadata=request_metadata.add_run_id(metadata, "r"))
+    assert json.dumps(entry.metadata) == (
+        '{"path": [["s", "c1", "book"]], "direct": true, "inside": 0, '
+        '"turn_id": "t", "declared": true, "turn": "d", "message": "m", "run": "r"}'
+    )
+    assert (entry.path, entry.run_id, entry.is_model_call, entry.has_tool_depth) == (path, "r", True, True)
+    assert RequestView(entry.to_request_dict(is_awaited=True)).is_awaited
+
+
+def test_step_metadata_round_trips():
+    request = CallReported("c", "", request_metadata.build_step_metadata("c1", "book")).to_request_dict()
+    assert request == {"tool_call": ["c1", "book"], "call": "c"}
+    assert RequestView(request).is_step_call
+
+
+@pytest.mark.parametrize("path", [None, 7, "notes.txt", [["s"]]])
+def test_a_foreign_path_reads_as_empty(path):
+    assert RequestView({"path": path}).path == []
+
+
+def test_metadata_keys_exist_only_on_instances():
+    assert not hasattr(RequestView, "call_id")
+
+
+def test_delivery_metadata_keeps_its_keys():
+    stored = dict.fromkeys(["digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for"])
+    metadata = proxy_entries.build_delivery_metadata(SimpleNamespace(**stored), "r", 5)
+    assert list(metadata.items()) == [*stored.items(), ("by", "r"), ("at_ms", 5)]
+    received = proxy_entries.DeliveryView(proxy_entries.build_received_metadata("r"))
+    assert received.replica_id == "r"
+    with pytest.raises(KeyError):
+        _ = received.digest
+
+
+@pytest.mark.parametrize(
+    ("ledger", "name", "entry", "stored"),
+    [
+        (
+            proxy_entries.accounts_ledger("c"),
+            "accounts/c",
+            proxy_entries.AccountEntry("", "s", None),
+            '{"account": "", "lasting": "s", "by": null}',
+        ),
+        (
+            proxy_entries.task_ledger("shop", "ab"),
+            "task/shop/ab",
+            proxy_entries.TaskEntry(CallRef("c", 7), "t", {}, "e", None),
+            '{"call": ["c", 7], "tool": "t", "task": {}, "environment": "e", "lasting": null}',
+        ),
+    ],
+)
+def test_proxy_entries_round_trip(ledger, name, entry, stored):
+    assert (ledger.name, json.dumps(entry.to_fields()), ledger.parse(json.loads(stored))) == (name, stored, entry)
