@@ -10,7 +10,7 @@ from epochfence.broker.security import BrokerSecurity
 from epochfence.engine.process import temporary_processor
 from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.acls_by_role import TOPIC, Acl
-from epochfence.log.kafka.topic_setup import load_topic_specs
+from epochfence.log.topics import load_topic_specs
 from epochfence.operations.acls import apply_grants, build_grants, parse_principals
 from tests.integration.test_topics import Topics
 from tests.support.chaos.brokers import Brokers

@@ -17,14 +17,8 @@ from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.schema_writing import get_bundled_schemas
 from epochfence.log.kafka.schemas import read_schemas
-from epochfence.log.kafka.topic_setup import (
-    CALL_TOPICS,
-    SCHEMAS,
-    TopicDifference,
-    apply_topics,
-    check_topics,
-    load_topic_specs,
-)
+from epochfence.log.kafka.topic_setup import TopicDifference, apply_topics, check_topics
+from epochfence.log.topics import CALL_TOPICS, SCHEMAS, load_topic_specs
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.data_files import read_schema_text
 from epochfence.wire.fingerprint import matches_schema_key

@@ -31,7 +31,7 @@ ALL_TOPICS = {f"epochfence/{path.relative_to(REPOSITORY)}" for path in (REPOSITO
 LOAD_DATA = """
 import json
 from epochfence.wire import data_files as resources
-from epochfence.log.kafka.topic_setup import load_topic_specs
+from epochfence.log.topics import load_topic_specs
 print(json.dumps({
     "from": resources.__file__,
     "schemas": {name: resources.read_schema_text(name) for name in resources.schema_names()},

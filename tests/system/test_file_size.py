@@ -5,6 +5,7 @@ import random
 import sqlite3
 import subprocess
 import sys
+import zlib
 from contextlib import closing
 
 import pytest
@@ -81,9 +82,9 @@ def test_a_pack_gives_back_any_bytes(seed):
     inputs, decisions = [rows(), rows()], rows()
     data = packs.encode_pack(decisions, packs.find_backrefs(decisions, inputs))
     events = {(input, row[0]): row[3] for input, found in enumerate(inputs) for row in found}
-    assert list(packs.decode_pack(packs.decompress(data), lambda loan: events[loan[:2]])) == decisions
+    assert list(packs.decode_pack(zlib.decompress(data), lambda loan: events[loan[:2]])) == decisions
     for row in decisions:
-        assert list(packs.decode_pack(packs.decompress(data), lambda loan: events[loan[:2]], only_offset=row[0])) == [
+        assert list(packs.decode_pack(zlib.decompress(data), lambda loan: events[loan[:2]], only_offset=row[0])) == [
             row
         ]
 

@@ -73,10 +73,8 @@ def build_archive_query(partition: int, partition_count: int, now_ms: int, cut: 
 
     Passing `cut` declares that every retained call opened after that checkpoint.
     """
-    call_ids = (f"{_QUERY_CALL_ID_PREFIX}{candidate}" for candidate in count())
-    call_id = next(
-        candidate for candidate in call_ids if partition_for_key(candidate.encode(), partition_count) == partition
-    )
+    candidates = (f"{_QUERY_CALL_ID_PREFIX}{number}" for number in count())
+    call_id = next(key for key in candidates if partition_for_key(key.encode(), partition_count) == partition)
     event_id = f"archive:{now_ms}" if cut is None else _CUT_EVENT_ID_PREFIX + encode_checkpoint(cut).hex()
     return build_state_query_event(event_id, call_id, "archive", now_ms)
 
@@ -92,9 +90,9 @@ def read_cut_checkpoints(
     topic = topic_metadata.input_topics[TIMEOUTS_INDEX]
     decisions_topic = topic_metadata.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):
-        event = None
-        if (key or b"").startswith(_QUERY_CALL_ID_PREFIX.encode()):
-            event = decode_timeout(key, value)
+        if not (key or b"").startswith(_QUERY_CALL_ID_PREFIX.encode()):
+            continue
+        event = decode_timeout(key, value)
         if event is not None and event.event_id.startswith(_CUT_EVENT_ID_PREFIX):
             with suppress(DecodeError, ValueError):
                 cut = output_decoder.decode_checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))

@@ -25,9 +25,8 @@ def find_cluster(settings: Settings) -> str:
     """
     if settings.log is not None:
         raise UsageError(f"the log is {settings.log}, and this needs a Kafka cluster: {SET_CLUSTER_HINT}")
-    configured = settings.bootstrap_servers
-    if configured:
-        return configured
+    if settings.bootstrap_servers:
+        return settings.bootstrap_servers
     broker = BrokerDirectory().status()
     if broker is None:
         raise ClusterError(
@@ -50,17 +49,19 @@ def find_log(settings: Settings) -> str:
     if settings.log is not None:
         return to_file_address(resolve_log_path(settings.log))
     path = default_log_path()
+    if settings.bootstrap_servers is not None:
+        return find_cluster(settings)
     reason = "no local broker runs"
-    if settings.bootstrap_servers is not None or BrokerDirectory().status() is not None:
-        if settings.bootstrap_servers is not None or not path.exists() or _local_broker_has_topics(settings):
+    if BrokerDirectory().status() is not None:
+        if not path.exists() or _local_broker_has_topics(settings):
             return find_cluster(settings)
         reason = "the local broker has no topics"
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         raise UsageError(
-            f"no log is named, {reason}, and the folder {path.parent} cannot be made ({error.strerror}): name a log, as "
-            "file:agent.epochfence"
+            f"no log is named, {reason}, and the folder {path.parent} cannot be made ({error.strerror}): name a log, "
+            "as file:agent.epochfence"
         ) from None
     _warn_about_default_log(reason, to_file_address(path))
     return to_file_address(resolve_log_path(to_file_address(path)))
@@ -94,6 +95,4 @@ def format_log_options(settings: Settings, address: str) -> str:
     """Return the command-line options that select this log."""
     address_option = f"{'--log' if is_file_address(address) else '--bootstrap-servers'} {shell_quote(address)}"
     has_default_prefix = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
-    if has_default_prefix:
-        return address_option
-    return f"{address_option} --prefix {shell_quote(settings.topic_prefix)}"
+    return address_option if has_default_prefix else f"{address_option} --prefix {shell_quote(settings.topic_prefix)}"

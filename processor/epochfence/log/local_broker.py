@@ -66,9 +66,7 @@ class BrokerState:
 def default_directory() -> Path:
     """`$EPOCHFENCE_BROKER_DIR`, otherwise `epochfence/broker` in the XDG data home."""
     configured = os.environ.get(DIRECTORY_VARIABLE)
-    if configured:
-        return Path(configured)
-    return get_data_directory() / "broker"
+    return Path(configured) if configured else get_data_directory() / "broker"
 
 
 class BrokerDirectory:
@@ -86,9 +84,7 @@ class BrokerDirectory:
         return self.to_running_broker(state, state.pid)
 
     def to_running_broker(self, state: BrokerState, pid: int) -> RunningBroker:
-        clients = None
-        if state.internal_port is not None:
-            clients = self.path / CLIENTS
+        clients = None if state.internal_port is None else self.path / CLIENTS
         return RunningBroker(f"127.0.0.1:{state.port}", pid, self.path, clients)
 
     def open_admin(self) -> "AdminClient":
@@ -154,14 +150,8 @@ def _read_command_line(pid: int) -> str:
 
 
 def _read_command_line_with_ps(pid: int) -> str:
-    completed = subprocess.run(
-        ["ps", "-ww", "-o", "command=", "-p", str(pid)],
-        capture_output=True,
-        text=True,
-        timeout=_PS_TIMEOUT_S,
-        check=False,
-    )
-    return completed.stdout
+    command = ["ps", "-ww", "-o", "command=", "-p", str(pid)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=_PS_TIMEOUT_S, check=False).stdout
 
 
 def _reap(pid: int) -> None:

@@ -8,11 +8,9 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 def build_memory_metadata(prefix: str, partition_count: int) -> TopicFacts:
     inputs = tuple(prefix + topic for topic in INPUT_TOPICS)
+    input_ids = tuple(f"id of {name}" for name in inputs)
     decisions = f"{prefix}decisions"
-    table = f"{prefix}epoch-table"
-    return TopicFacts(
-        inputs, tuple(f"id of {name}" for name in inputs), decisions, f"id of {decisions}", table, partition_count
-    )
+    return TopicFacts(inputs, input_ids, decisions, f"id of {decisions}", f"{prefix}epoch-table", partition_count)
 
 
 class MemoryLog:

@@ -68,9 +68,7 @@ class RecentRecords:
         if not 0 <= distance < len(records):
             return None
         committed = self._decode(records[-1 - distance])
-        if committed.decision.seq != seq:
-            return None
-        return committed
+        return committed if committed.decision.seq == seq else None
 
     def get_earlier_decisions(
         self, later: CommittedDecision, stop_at: Callable[[CommittedDecision], bool]
@@ -101,14 +99,17 @@ class RecentRecords:
 
     def cache_result(self, cache_key: object, value: object, *bodies: bytes | None) -> None:
         """Cache a search result. `bodies` are its large fields, used to estimate its size."""
-        size = sum(len(body or b"") + _OVERHEAD_BYTES for body in (None, *bodies))
-        self._search_bytes += size - self._search_results.pop(cache_key, (None, 0))[1]
+        size = _OVERHEAD_BYTES + sum(len(body or b"") + _OVERHEAD_BYTES for body in bodies)
+        _, replaced_size = self._search_results.pop(cache_key, (None, 0))
+        self._search_bytes += size - replaced_size
         self._search_results[cache_key] = value, size
         while self._search_bytes > _MAX_BYTES:
-            self._search_bytes -= self._search_results.popitem(last=False)[1][1]
+            _, (_, evicted_size) = self._search_results.popitem(last=False)
+            self._search_bytes -= evicted_size
 
     def get_cached(self, cache_key: object) -> Any:
-        return self._search_results.get(cache_key, (None, 0))[0]
+        value, _ = self._search_results.get(cache_key, (None, 0))
+        return value
 
 
 def get_bodies(committed: CommittedDecision) -> tuple[bytes | None, ...]:

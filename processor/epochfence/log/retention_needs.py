@@ -70,9 +70,8 @@ def _get_undo_target(undo: CallRecord) -> str:
     The undo's own id may be hashed. Its idempotency key then names the target, as `call_id` or `call_id@incarnation`.
     """
     call_id, _, incarnation = undo.idempotency_key.rpartition("@")
-    return get_undo_target(undo.call_id, {}) or (
-        call_id if call_id and incarnation.isdecimal() else undo.idempotency_key
-    )
+    target_from_key = call_id if call_id and incarnation.isdecimal() else undo.idempotency_key
+    return get_undo_target(undo.call_id, {}) or target_from_key
 
 
 def _parse_conversation_id(rollback: CallRecord) -> str:

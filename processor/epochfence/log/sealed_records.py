@@ -68,9 +68,8 @@ class SealFilter:
         if sealed:
             self._partitions_with_void_tail.discard(partition)
         if seal.unsealed:
-            buffered_bytes = 0
-            if len(seal.unsealed) != 1:
-                buffered_bytes = self._buffered_bytes.get(partition, 0)
+            starts_transaction = len(seal.unsealed) == 1
+            buffered_bytes = 0 if starts_transaction else self._buffered_bytes.get(partition, 0)
             self._buffered_bytes[partition] = buffered_bytes + len(record.value or b"")
         else:
             self._buffered_bytes.pop(partition, None)
@@ -95,11 +94,8 @@ class SealFilter:
             if partition in batch.at_end or not self.get_unsealed(partition):
                 delivered_offsets[partition] = offset
             # Never resume after void or unsealed decisions: stay right after the last valid checkpoint.
-            if (
-                offset >= self._start_offsets.get(partition, 0)
-                and partition not in self._partitions_with_void_tail
-                and not self.get_unsealed(partition)
-            ):
+            ends_at_checkpoint = partition not in self._partitions_with_void_tail and not self.get_unsealed(partition)
+            if ends_at_checkpoint and offset >= self._start_offsets.get(partition, 0):
                 resume_offsets[partition] = offset
         return SealedBatch(records, resume_offsets, delivered_offsets)
 
@@ -122,9 +118,7 @@ class SealFilter:
 
     def get_unsealed(self, partition: int) -> list[CommittedRecord]:
         seal = self._seals.get(partition)
-        if seal is None:
-            return []
-        return seal.unsealed
+        return [] if seal is None else seal.unsealed
 
     def select_partitions_to_pause(self, partitions: Iterable[int]) -> set[int]:
         """When over the memory limit, select all partitions except the fullest, so that it can drain."""

@@ -102,9 +102,8 @@ def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_sta
                 snapshot_records.append(snapshot_record)
         elif checkpoint is not None:
             is_contradicted = True
-    if from_log_start or (sealed_transactions > 1 and not is_contradicted):
-        return snapshot_records
-    return []
+    is_trusted = from_log_start or (sealed_transactions > 1 and not is_contradicted)
+    return snapshot_records if is_trusted else []
 
 
 def fetch_snapshot_work(

@@ -9,25 +9,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, max_decision_bytes
-from epochfence.wire.data_files import (
-    read_outcomes_topic_definition,
-    read_published_decisions_topic_definition,
-    read_topic_definitions,
-)
-from epochfence.wire.schemas import INPUT_TOPICS
-
-__all__ = [
-    "CALL_TOPICS",
-    "DECISIONS",
-    "EPOCH_TABLE",
-    "INPUT_TOPICS",
-    "RECORD_OVERHEAD_BYTES",
-    "SCHEMAS",
-    "ByClusterSize",
-    "TopicSpec",
-    "load_topic_specs",
-    "topic_name",
-]
+from epochfence.wire import data_files
+from epochfence.wire.schemas import INPUT_TOPICS as INPUT_TOPICS
 
 DECISIONS = "decisions"
 EPOCH_TABLE = "epoch-table"
@@ -91,15 +74,15 @@ class TopicSpec(_StrictModel):
     def topic_config(self, replication: int) -> dict[str, str]:
         """Return the Kafka topic config for this replication factor."""
         min_isr = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
-        return {
-            name: _format_config_value(value) for name, value in {**self.config, "min.insync.replicas": min_isr}.items()
-        }
+        config = {**self.config, "min.insync.replicas": min_isr}
+        return {name: _format_config_value(value) for name, value in config.items()}
 
 
 @cache
 def load_topic_specs() -> dict[str, TopicSpec]:
     """Return the specs by topic name, input topics first. Raises ValueError for a malformed file."""
-    specs = {name: TopicSpec.model_validate(yaml.safe_load(text)) for name, text in read_topic_definitions().items()}
+    definitions = data_files.read_topic_definitions()
+    specs = {name: TopicSpec.model_validate(yaml.safe_load(text)) for name, text in definitions.items()}
     order = (*CALL_TOPICS, SCHEMAS)
     if set(specs) != set(order) or any(spec.name != name for name, spec in specs.items()):
         raise ValueError(f"topics/ must describe exactly {', '.join(order)}, each in the file of its name")
@@ -109,13 +92,13 @@ def load_topic_specs() -> dict[str, TopicSpec]:
 @cache
 def load_outcomes_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish` writes."""
-    return TopicSpec.model_validate(yaml.safe_load(read_outcomes_topic_definition()))
+    return TopicSpec.model_validate(yaml.safe_load(data_files.read_outcomes_topic_definition()))
 
 
 @cache
 def load_published_decisions_spec() -> TopicSpec:
     """Load the spec of the optional topic that `epochfence publish --decisions` writes."""
-    return TopicSpec.model_validate(yaml.safe_load(read_published_decisions_topic_definition()))
+    return TopicSpec.model_validate(yaml.safe_load(data_files.read_published_decisions_topic_definition()))
 
 
 def topic_name(prefix: str, name: str) -> str:
@@ -126,6 +109,4 @@ def topic_name(prefix: str, name: str) -> str:
 
 
 def _format_config_value(value: str | int | float | bool) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return str(value)
+    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from epochfence.errors import UsageError
 from epochfence.log.kafka.options import INPUT_MESSAGE_MAX_BYTES, OUTPUT_MESSAGE_MAX_BYTES
 from epochfence.log.kafka.schema_writing import get_bundled_schemas
-from epochfence.log.kafka.topic_setup import CALL_TOPICS, INPUT_TOPICS, SCHEMAS, TopicSpec, load_topic_specs, topic_name
+from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, SCHEMAS, TopicSpec, load_topic_specs, topic_name
 from epochfence.wire import data_files as resources
 from epochfence.wire.fingerprint import schema_key
 

@@ -18,7 +18,8 @@ from epochfence.log.kafka.group_requests import delete_group
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.topic_requirements import TopicRequirements
-from epochfence.log.kafka.topic_setup import apply_topics, load_topic_specs, topic_name
+from epochfence.log.kafka.topic_setup import apply_topics
+from epochfence.log.topics import load_topic_specs, topic_name
 from epochfence.settings import Settings
 
 Progress = Callable[[str], None]

@@ -50,9 +50,8 @@ class FileCommittedLog:
             positions = {partition: span.end for partition, span in spans.items()}
             while follow and not self._stop():
                 ends = {partition: self._log.end_offset(self._name, partition) for partition in positions}
-                yield from self._read_merged(
-                    {partition: Span(start, ends[partition]) for partition, start in positions.items()}
-                )
+                new_spans = {partition: Span(start, ends[partition]) for partition, start in positions.items()}
+                yield from self._read_merged(new_spans)
                 if positions == ends:
                     time.sleep(_POLL_INTERVAL_S)
                 positions = ends

@@ -229,9 +229,7 @@ class LogFile:
 
     def get_metadata(self, name: str) -> str | None:
         selected = self._query_rows("SELECT value FROM about WHERE name = ?", name)
-        if not selected:
-            return None
-        return str(selected[0][0])
+        return str(selected[0][0]) if selected else None
 
     def _query_value(self, statement: str, *values: object) -> Any:
         with sqlite_fork_guard:
@@ -304,33 +302,25 @@ class LogFile:
         table = f'"epoch-table-{partition}"'
         if deleted_keys:
             self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in deleted_keys))
-        has_backrefs = self._records.has_packs
-        stored = [
-            (timestamp_ms, *(self._deduplicate_arguments(partition, row) if has_backrefs else row[:4])) for row in rows
-        ]
+        has_backrefs = self._records.has_packs  # format 2 introduced both
+        columns = (self._deduplicate_arguments(partition, row) if has_backrefs else row[:4] for row in rows)
+        stored = [(timestamp_ms, *values) for values in columns]
+        placeholders = "?, ?, ?, ?, ?, ?" if has_backrefs else "?, ?, ?, ?, ?"
         next_offset_sql = f'SELECT ifnull(max("offset") + 1, 0) FROM {table}'
-        self._db.executemany(
-            f"INSERT OR REPLACE INTO {table} VALUES (({next_offset_sql}), ?, ?, ?, ?, ?{', ?' * has_backrefs})", stored
-        )
+        self._db.executemany(f"INSERT OR REPLACE INTO {table} VALUES (({next_offset_sql}), {placeholders})", stored)
 
     def _deduplicate_arguments(
         self, partition: int, row: TableRow
     ) -> tuple[bytes, bytes, int | None, bool, bytes | None]:
         """Return the row's column values, replacing long arguments with a back-reference to the ToolCall."""
-        if row.arguments_source is not None and len(row.arguments_source[1]) >= _MIN_BACKREF_BYTES:
-            offset, arguments = row.arguments_source
-            start = (self._records.read_value(INPUT_TOPICS[_TOOL_CALLS_INDEX], partition, offset) or b"").find(
-                arguments
-            )
-            backref = BackReference(_TOOL_CALLS_INDEX, offset, start, len(arguments), row.value.find(arguments))
-            if min(backref.start, backref.insert_at) >= 0:
-                return (
-                    row.key,
-                    backref.remove_from(row.value),
-                    row.closed_at_ms,
-                    row.has_late_effect,
-                    backref.to_bytes(),
-                )
+        offset, arguments = row.arguments_source or (0, b"")
+        if len(arguments) >= _MIN_BACKREF_BYTES:
+            event = self._records.read_value("tool-calls", partition, offset) or b""
+            start = event.find(arguments)
+            insert_at = row.value.find(arguments)
+            if start >= 0 and insert_at >= 0:
+                ref = BackReference(_TOOL_CALLS_INDEX, offset, start, len(arguments), insert_at)
+                return row.key, ref.remove_from(row.value), row.closed_at_ms, row.has_late_effect, ref.to_bytes()
         return row.key, row.value, row.closed_at_ms, row.has_late_effect, None
 
     def deduplicate_table(self, partition: int, rows: Iterable[TableRow]) -> None:
@@ -379,9 +369,8 @@ class LogFile:
         """Release a batch of free pages, and return whether more remain. Must run outside a transaction."""
         with self.transaction():
             free_pages = self._query_value("PRAGMA freelist_count")
-            for _ in range(
-                min(free_pages, _VACUUM_BATCH_PAGES)
-            ):  # Python runs one step of this statement, and so frees one page
+            # Python runs only one step of this pragma, so each execution frees one page.
+            for _ in range(min(free_pages, _VACUUM_BATCH_PAGES)):
                 self._db.execute("PRAGMA incremental_vacuum(1)").fetchall()
             remaining = self._query_value("PRAGMA freelist_count")
         with translate_file_errors(self.path):
@@ -395,18 +384,14 @@ class LogFile:
         """Return the close time at `index` in ascending order, or None if there are too few closed rows."""
         select = f'SELECT closed_at_ms FROM "epoch-table-{partition}" WHERE closed_at_ms IS NOT NULL'
         selected = self._query_rows(f"{select} ORDER BY 1 LIMIT 1 OFFSET ?", index)
-        if not selected:
-            return None
-        return int(selected[0][0])
+        return int(selected[0][0]) if selected else None
 
     def read_retained_decisions(self, partition: int, start: int) -> list[Row]:
         """Return the retained decisions from offset `start` on whose calls are still in `epoch-table`."""
         in_table = f'"key" IN (SELECT "key" FROM "epoch-table-{partition}")'
-        statement = (
-            f'SELECT * FROM "decisions-{partition}" WHERE "offset" >= ? AND "offset" < ? AND {in_table} ORDER BY 1'
-        )
+        sql = f'SELECT * FROM "decisions-{partition}" WHERE "offset" >= ? AND "offset" < ? AND {in_table} ORDER BY 1'
         with self._records.read_transaction():
-            return self._query_rows(statement, start, self.start_offset("decisions", partition))
+            return self._query_rows(sql, start, self.start_offset("decisions", partition))
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
@@ -430,9 +415,8 @@ class LogFile:
 
         An archived range yields only its retained records, or raises LogError with `fail_if_archived`.
         """
-        return self._with_translated_errors(
-            self._records.read_rows(topic, partition, start, end, fail_if_archived=fail_if_archived)
-        )
+        rows = self._records.read_rows(topic, partition, start, end, fail_if_archived=fail_if_archived)
+        return self._with_translated_errors(rows)
 
     def read_by_keys(
         self,
@@ -444,17 +428,15 @@ class LogFile:
         *,
         fail_if_archived: bool = True,
     ) -> Iterator[Row]:
-        return self._with_translated_errors(
-            self._records.read_rows(topic, partition, start, end, keys=keys, fail_if_archived=fail_if_archived)
-        )
+        rows = self._records.read_rows(topic, partition, start, end, keys=keys, fail_if_archived=fail_if_archived)
+        return self._with_translated_errors(rows)
 
     def read_containing(
         self, topic: str, partition: int, start: int, end: int, substrings: Collection[bytes]
     ) -> Iterator[Row]:
         """Yield the records in [start, end) whose value contains one of the substrings."""
-        return self._with_translated_errors(
-            self._records.read_rows(topic, partition, start, end, substrings=substrings, fail_if_archived=True)
-        )
+        rows = self._records.read_rows(topic, partition, start, end, substrings=substrings, fail_if_archived=True)
+        return self._with_translated_errors(rows)
 
     def _with_translated_errors(self, rows: Iterator[Row]) -> Iterator[Row]:
         with translate_file_errors(self.path):
@@ -479,12 +461,12 @@ class LogFile:
 
     def _restore_table_row(self, partition: int, row: tuple[Any, ...]) -> Row:
         """Resolve the row's back-reference. A broken one gives an empty value, which the decoder then reports."""
-        offset, timestamp_ms, key, value, _, _, *backref_column = row
+        offset, timestamp_ms, key, value, _, _, *backref_column = row  # format 1 lacks the last column
         if backref_column and backref_column[0] is not None:
             with translate_file_errors(self.path):
                 try:
                     backref = BackReference.from_bytes(backref_column[0])
-                    event = self._records.read_value(INPUT_TOPICS[_TOOL_CALLS_INDEX], partition, backref.offset)
+                    event = self._records.read_value("tool-calls", partition, backref.offset)
                     value = b"" if event is None else backref.restore(value, event)
                 except struct.error:
                     value = b""
@@ -505,9 +487,8 @@ class LogFile:
     def count_closed_between(self, partition: int, start_ms: int, end_ms: int) -> int:
         """Count the calls that closed in [start_ms, end_ms) of stream time and were not updated after that."""
         condition = """closed_at_ms >= ?1 AND closed_at_ms < ?2 AND time_ms < ?2 AND +"key" >= x'01'"""
-        return int(
-            self._query_value(f'SELECT count(*) FROM "epoch-table-{partition}" WHERE {condition}', start_ms, end_ms)
-        )
+        sql = f'SELECT count(*) FROM "epoch-table-{partition}" WHERE {condition}'
+        return int(self._query_value(sql, start_ms, end_ms))
 
     def read_newest_first(self, topic: str, partition: int, key: bytes, end: int = MAX_OFFSET) -> Iterator[Row]:
         """Yield the records with this key before offset `end`, newest first."""
@@ -515,7 +496,7 @@ class LogFile:
 
     def find_offset(self, topic: str, partition: int, start: int, key: bytes, value: bytes) -> int | None:
         rows = self._with_translated_errors(self._records.read_rows(topic, partition, start, MAX_OFFSET, keys=[key]))
-        return next((row[0] for row in rows if row[3] == value), None)
+        return next((offset for offset, _, _, stored_value in rows if stored_value == value), None)
 
     def find_offset_by_time(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the first offset at or after this timestamp, or the end offset if there is none."""
@@ -525,9 +506,7 @@ class LogFile:
     def check_integrity(self) -> str:
         """Return the problems that SQLite's quick_check finds, or an empty string."""
         problems = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
-        if problems == ["ok"]:
-            return ""
-        return "; ".join(problems)
+        return "" if problems == ["ok"] else "; ".join(problems)
 
 
 @contextmanager
@@ -540,9 +519,10 @@ def translate_file_errors(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         raise _translate_sqlite_error(path, error) from None
     except sqlite3.DatabaseError as error:
-        problem = "is no log" if "not a database" in str(error) else f"is damaged ({error})"
-        error_type: type[EpochfenceError] = UsageError if "not a database" in str(error) else LogError
-        raise error_type(f"{path} {problem}: name another file, or restore this one from a copy") from None
+        remedy = "name another file, or restore this one from a copy"
+        if "not a database" in str(error):
+            raise UsageError(f"{path} is no log: {remedy}") from None
+        raise LogError(f"{path} is damaged ({error}): {remedy}") from None
 
 
 class DiskError(ClusterError):
@@ -598,9 +578,11 @@ def _has_read_permission(path: Path) -> bool:
 def _connect(path: Path, writable: bool) -> sqlite3.Connection:
     # If possible, a reader also opens the file for writing. Otherwise it would leave a -wal and a -shm behind.
     may_write = os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)
-    # In a URI, special characters of a folder's name are escaped.
+    uri = f"{path.as_uri()}?mode={'rw' if writable or may_write else 'ro'}"
+    if not may_write and not _has_wal_data(path):
+        uri += "&immutable=1"  # needed in a read-only directory, but makes SQLite ignore the WAL
     db = sqlite3.connect(
-        f"{path.as_uri()}?mode={'rw' if writable or may_write else 'ro'}{'' if may_write else _get_immutable_parameter(path)}",
+        uri,
         uri=True,
         timeout=_BUSY_TIMEOUT_S,
         isolation_level=None,
@@ -612,12 +594,9 @@ def _connect(path: Path, writable: bool) -> sqlite3.Connection:
     return db
 
 
-def _get_immutable_parameter(path: Path) -> str:
-    """Return the URI parameter that SQLite needs in a read-only directory, unless the WAL still holds data."""
+def _has_wal_data(path: Path) -> bool:
     wal = path.with_name(f"{path.name}-wal")
-    if wal.exists() and wal.stat().st_size:
-        return ""
-    return "&immutable=1"
+    return wal.exists() and wal.stat().st_size > 0
 
 
 def _create_private_file(path: Path) -> None:

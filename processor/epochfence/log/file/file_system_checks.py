@@ -53,8 +53,8 @@ def _validate_log_path(path: Path) -> None:
         )
     if _VM_SHARED_FS_TYPES.fullmatch(fs_type):
         raise UsageError(
-            f"{path} lies in a folder of the machine around this one ({fs_type}), where the log would be damaged: name a "
-            "file elsewhere; with Docker, in a named volume"
+            f"{path} lies in a folder of the machine around this one ({fs_type}), where the log would be damaged: "
+            "name a file elsewhere; with Docker, in a named volume"
         )
     if is_single_file_mount(path):
         raise UsageError(
@@ -81,9 +81,7 @@ def read_file_system_type(directory: Path, mounts: Path = _MOUNTS) -> str:
             _, _, mount_device, _, mount_point, *_ = mount_fields.split()
             if mount_device == device_id:
                 fs_type = fs_fields.split()[0]
-                if (fs_type, mount_point) == ("9p", "/"):
-                    return ""
-                return fs_type
+                return "" if (fs_type, mount_point) == ("9p", "/") else fs_type
     except (OSError, ValueError, IndexError):
         pass
     return ""
@@ -96,7 +94,7 @@ def is_single_file_mount(path: Path, mounts: Path = _MOUNTS) -> bool:
         lines = mounts.read_text("utf-8", "surrogateescape").splitlines()
     except OSError:
         return False
-    return any(line.split(" ")[4:5] == [escaped_path] for line in lines)
+    return any(line.split(" ")[4:5] == [escaped_path] for line in lines)  # the fifth field is the mount point
 
 
 def read_file_identity(path: Path) -> str:

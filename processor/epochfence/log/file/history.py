@@ -41,15 +41,12 @@ class FileHistory:
         return self._log.find_offset_by_time(self._strip_prefix(topic), self._partition, timestamp_ms)
 
     def read_by_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        return map(
-            LogRecord._make, self._log.read_by_keys(self._strip_prefix(topic), self._partition, start, end, keys)
-        )
+        rows = self._log.read_by_keys(self._strip_prefix(topic), self._partition, start, end, keys)
+        return map(LogRecord._make, rows)
 
     def read_containing(self, topic: str, start: int, end: int, substrings: Collection[bytes]) -> Iterator[LogRecord]:
-        return map(
-            LogRecord._make,
-            self._log.read_containing(self._strip_prefix(topic), self._partition, start, end, substrings),
-        )
+        rows = self._log.read_containing(self._strip_prefix(topic), self._partition, start, end, substrings)
+        return map(LogRecord._make, rows)
 
     def read_unfinished(self) -> Iterator[LogRecord]:
         """Yield the `epoch-table` records, skipping closed calls unless they have a late effect."""

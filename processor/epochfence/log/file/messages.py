@@ -24,7 +24,7 @@ PING = 254
 WELCOME says whether the processor supports it.
 """
 
-WELCOME, APPEND, ACK, NACK, DECISION = b"wstrd"
+WELCOME, APPEND, ACK, NACK, DECISION = b"wstrd"  # the frame kinds, one byte each
 MAX_MESSAGE_BYTES = 64 << 20
 _FRAME_HEADER = struct.Struct(">IB")
 _APPEND_HEADER = struct.Struct(">QBI")
@@ -88,10 +88,8 @@ def encode_welcome(payload: bytes) -> bytes:
 
 
 def encode_append(message: EventToAppend) -> bytes:
-    return _encode_frame(
-        APPEND,
-        _APPEND_HEADER.pack(message.request_id, message.topic_index, len(message.key)) + message.key + message.value,
-    )
+    header = _APPEND_HEADER.pack(message.request_id, message.topic_index, len(message.key))
+    return _encode_frame(APPEND, header + message.key + message.value)
 
 
 def encode_ack(message: AppendAck) -> bytes:
@@ -99,10 +97,8 @@ def encode_ack(message: AppendAck) -> bytes:
 
 
 def encode_nack(message: AppendNack) -> bytes:
-    return _encode_frame(
-        NACK,
-        _NACK_HEADER.pack(message.request_id, message.error.exit_code) + str(message.error).encode("utf-8", "replace"),
-    )
+    header = _NACK_HEADER.pack(message.request_id, message.error.exit_code)
+    return _encode_frame(NACK, header + str(message.error).encode("utf-8", "replace"))
 
 
 def encode_decision_record(message: DecisionRecord) -> bytes:
@@ -146,15 +142,13 @@ def _decode_message(kind: int, payload: bytes) -> SocketMessage:
             return AppendAck(*_ACK_BODY.unpack(payload))
         if kind == NACK:
             request_id, exit_code = _NACK_HEADER.unpack_from(payload)
-            return AppendNack(
-                request_id, rebuild_error(exit_code, payload[_NACK_HEADER.size :].decode("utf-8", "replace"))
-            )
+            text = payload[_NACK_HEADER.size :].decode("utf-8", "replace")
+            return AppendNack(request_id, rebuild_error(exit_code, text))
         if kind == DECISION:
             partition, offset, timestamp_ms, key_length = _DECISION_HEADER.unpack_from(payload)
             key_end = _DECISION_HEADER.size + key_length
-            return DecisionRecord(
-                partition, offset, timestamp_ms, payload[_DECISION_HEADER.size : key_end], payload[key_end:]
-            )
+            key = payload[_DECISION_HEADER.size : key_end]
+            return DecisionRecord(partition, offset, timestamp_ms, key, payload[key_end:])
         if kind == WELCOME:
             return payload
     except struct.error:

@@ -21,16 +21,12 @@ class ProcessorOptions(NamedTuple):
     @classmethod
     def from_settings(cls, settings: "Settings") -> "ProcessorOptions":
         """Build the options. Closed calls live on disk here, so by default they are retained until archived."""
-        retention_ms = (
-            settings.retention_ms if "retention_ms" in settings.model_fields_set else RETAIN_UNTIL_ARCHIVED_MS
-        )
+        explicitly_set = settings.model_fields_set
+        retention_ms = settings.retention_ms if "retention_ms" in explicitly_set else RETAIN_UNTIL_ARCHIVED_MS
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
-        address = ""
-        if "metrics_address" in settings.model_fields_set:
-            address = settings.metrics_address
-        return cls(
-            settings.topic_prefix, parameters, settings.watchdog_grace_ms if settings.watchdog else None, address
-        )
+        grace_ms = settings.watchdog_grace_ms if settings.watchdog else None
+        address = settings.metrics_address if "metrics_address" in explicitly_set else ""
+        return cls(settings.topic_prefix, parameters, grace_ms, address)
 
     def to_json(self) -> str:
         return json.dumps(self)

@@ -98,13 +98,8 @@ def encode_pack(rows: Iterable[Row], backrefs: dict[int, BackReference]) -> byte
     for offset, timestamp_ms, key, full_value in rows:
         backref = backrefs.get(offset)
         value = full_value if backref is None else backref.remove_from(full_value)
-        header = _RECORD_HEADER.pack(
-            offset - last_offset,
-            timestamp_ms - last_ms,
-            _nullable_length(key),
-            _nullable_length(value),
-            backref is not None,
-        )
+        lengths = _nullable_length(key), _nullable_length(value)
+        header = _RECORD_HEADER.pack(offset - last_offset, timestamp_ms - last_ms, *lengths, backref is not None)
         parts += (header, b"" if backref is None else backref.to_bytes(), key or b"", value or b"")
         last_offset = offset
         last_ms = timestamp_ms
@@ -112,13 +107,7 @@ def encode_pack(rows: Iterable[Row], backrefs: dict[int, BackReference]) -> byte
 
 
 def _nullable_length(data: bytes | None) -> int:
-    if data is None:
-        return -1
-    return len(data)
-
-
-def decompress(data: bytes) -> bytes:
-    return zlib.decompress(data)
+    return -1 if data is None else len(data)
 
 
 def decode_pack(
@@ -134,11 +123,10 @@ def decode_pack(
     position = offset = timestamp_ms = 0
     while position < len(data):
         offset_delta, time_delta_ms, key_length, value_length, has_backref = _RECORD_HEADER.unpack_from(data, position)
-        offset = offset + offset_delta
-        timestamp_ms = timestamp_ms + time_delta_ms
-        position = position + _RECORD_HEADER.size
-        backref_start = position
-        key_start = position + _BACKREF.size if has_backref else position
+        offset += offset_delta
+        timestamp_ms += time_delta_ms
+        backref_start = position + _RECORD_HEADER.size
+        key_start = backref_start + _BACKREF.size if has_backref else backref_start
         value_start = key_start + key_length if key_length > 0 else key_start
         position = value_start + value_length if value_length > 0 else value_start
         if only_offset is not None and offset != only_offset:

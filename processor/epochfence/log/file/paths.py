@@ -36,9 +36,7 @@ def resolve_log_path(address: str) -> Path:
 
     Symlinks are resolved, so that all names of a file share one lock.
     """
-    raw_path = ""
-    if is_file_address(address):
-        raw_path = address.removeprefix(SCHEME).removeprefix("//")
+    raw_path = address.removeprefix(SCHEME).removeprefix("//") if is_file_address(address) else ""
     if not raw_path or "\0" in raw_path:
         raise UsageError(f"{address!r} names no file: write {SCHEME}agent.epochfence")
     path = expand_home(Path(raw_path))

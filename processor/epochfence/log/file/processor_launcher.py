@@ -84,12 +84,13 @@ def _manual_start_hint(path: Path) -> str:
 
 def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
     """Launch the processor, wait until it is ready or has exited, and return its stderr output."""
+    hint = _manual_start_hint(path)
     if getattr(sys, "frozen", False) or not sys.executable:
-        raise UsageError(f"this program has no Python to start a processor with{_manual_start_hint(path)}")
+        raise UsageError(f"this program has no Python to start a processor with{hint}")
     try:
         reader, writer = os.pipe()
     except OSError as error:
-        raise ClusterError(f"no processor could be started: {error}{_manual_start_hint(path)}") from None
+        raise ClusterError(f"no processor could be started: {error}{hint}") from None
     try:
         try:
             launcher = start_module(
@@ -102,13 +103,11 @@ def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(_iter_import_paths())},
             )
         except OSError as error:
-            raise ClusterError(f"no processor could be started: {error}{_manual_start_hint(path)}") from None
+            raise ClusterError(f"no processor could be started: {error}{hint}") from None
         except TypeError as error:
             if "gevent.monkey" not in sys.modules:
                 raise
-            raise ClusterError(
-                f"gevent starts no processor from a real thread: {error}{_manual_start_hint(path)}"
-            ) from None
+            raise ClusterError(f"gevent starts no processor from a real thread: {error}{hint}") from None
         finally:
             os.close(writer)
         try:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.errors import LogError
 from epochfence.log.file import packs
@@ -41,7 +41,12 @@ _PACK_CACHE_SIZE = 6
 _POINT_READS_BEFORE_CACHING = 3
 _SKIP_BATCH_SIZE = 32
 """Packs that a search checks per transaction. One transaction per pack would cost more than the search itself."""
-_ROW_OFFSET = itemgetter(0)
+# Indexes into a Row.
+_OFFSET: Final = 0
+_TIMESTAMP: Final = 1
+_KEY: Final = 2
+_VALUE: Final = 3
+_ROW_OFFSET = itemgetter(_OFFSET)
 
 InputOffsetsParser = Callable[[bytes], Sequence[int] | None]
 """Returns each input topic's next offset if an encoded decision has a checkpoint (ends a transaction), else None."""
@@ -66,9 +71,7 @@ class RecordStore:
         self._has_packs = False
         self._pack_cache: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACK_CACHE_SIZE)
         """An LRU cache of decoded packs, which are immutable."""
-        self._recent_point_reads: deque[tuple[str, int, int]] = deque(
-            maxlen=_POINT_READS_BEFORE_CACHING * _PACK_CACHE_SIZE
-        )
+        self._recent_point_reads = deque[tuple[str, int, int]](maxlen=_POINT_READS_BEFORE_CACHING * _PACK_CACHE_SIZE)
         """(topic, partition, pack end) of recent single-record reads, to detect packs worth caching."""
 
     @contextmanager
@@ -91,7 +94,7 @@ class RecordStore:
         """Whether the file has format 2 or later. Only True is cached, as another process may upgrade the file."""
         if not self._has_packs:
             with self.read_transaction():
-                pass
+                pass  # starting a transaction refreshes `_has_packs`
         return self._has_packs
 
     def _is_packed(self, topic: str) -> bool:
@@ -102,28 +105,22 @@ class RecordStore:
     def end_offset(self, topic: str, partition: int) -> int:
         """Return the offset after the newest record."""
         with self.read_transaction():
-            loose_end = self._db.execute(f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{partition}"').fetchone()[
-                0
-            ]
+            sql = f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{partition}"'
+            (loose_end,) = self._db.execute(sql).fetchone()
             return max(int(loose_end), self._packed_end_offset(topic, partition))
 
     def start_offset(self, topic: str, partition: int) -> int:
         """Return the first offset that is not archived."""
         with self.read_transaction():
-            stored = self._db.execute(
-                "SELECT value FROM about WHERE name = ?", (_start_offset_key(topic, partition),)
-            ).fetchall()
-            if not stored:
-                return 0
-            return int(stored[0][0])
+            key = _start_offset_key(topic, partition)
+            stored = self._db.execute("SELECT value FROM about WHERE name = ?", (key,)).fetchall()
+            return int(stored[0][0]) if stored else 0
 
     def _packed_end_offset(self, topic: str, partition: int) -> int:
         if not self._is_packed(topic):
             return 0
         end = self._db.execute(f'SELECT max("end") FROM "{topic}-{partition}-packs"').fetchone()[0]
-        if end is None:
-            return self.start_offset(topic, partition)
-        return int(end)
+        return self.start_offset(topic, partition) if end is None else int(end)
 
     def read_rows(
         self,
@@ -141,15 +138,15 @@ class RecordStore:
         With `fail_if_archived`, raise LogError if any part of the range is archived.
         """
         condition = _SearchCondition(keys, substrings)
+        # Each pass reads one pack or a run of loose rows, and yields them only after its transaction has ended.
         while start < end:
             with self.read_transaction():
                 if fail_if_archived and start < self.start_offset(topic, partition):
                     raise already_archived_error(topic, partition, start)
                 pack = self._find_pack(topic, partition, start)
                 if pack is None or start < pack.start:
-                    in_range, start = self._read_loose(
-                        topic, partition, start, min(end, pack.start if pack else MAX_OFFSET), condition
-                    )
+                    loose_end = min(end, pack.start if pack else MAX_OFFSET)
+                    in_range, start = self._read_loose(topic, partition, start, loose_end, condition)
                 else:
                     pack, may_match = self._skip_to_candidate(topic, partition, pack, end, condition)
                     only_offset = start if end == start + 1 else None
@@ -175,54 +172,44 @@ class RecordStore:
         """Return one record's value, or None. Tries the loose table first, the usual case on this hot path."""
         with sqlite_fork_guard:
             loose = self._db.execute(f'SELECT * FROM "{topic}-{partition}" WHERE "offset" = ?', (offset,)).fetchall()
-        return next((row[3] for row in loose or self.read_rows(topic, partition, offset, offset + 1)), None)
+        rows = loose or self.read_rows(topic, partition, offset, offset + 1)
+        return next((value for _, _, _, value in rows), None)
 
     def read_referenced_event(self, partition: int, backref: BackReference) -> bytes:
         topic = INPUT_TOPICS[backref.topic_index]
         value = self.read_value(topic, partition, backref.offset)
         if value is None or len(value) < backref.start + backref.length:
-            raise sqlite3.DatabaseError(
-                f"{topic}[{partition}]@{backref.offset} is missing, and has the body of another row"
-            )
+            location = f"{topic}[{partition}]@{backref.offset}"
+            raise sqlite3.DatabaseError(f"{location} is missing, and has the body of another row")
         return value
 
     def find_offset_by_time(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the first offset at or after this timestamp, or the end offset if there is none."""
         with self.read_transaction():
-            column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
-            loose_sql = (
-                f'SELECT "offset" FROM "{topic}-{partition}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
-            )
-            offsets = [
-                offset for (offset,) in self._db.execute(loose_sql, (self.start_offset(topic, partition), timestamp_ms))
-            ]
+            column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"  # renamed in format 2
+            sql = f'SELECT "offset" FROM "{topic}-{partition}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
+            earliest = self.start_offset(topic, partition)
+            offsets = [offset for (offset,) in self._db.execute(sql, (earliest, timestamp_ms))]
             if self._is_packed(topic):
-                pack_sql = (
-                    f'SELECT start, "end" FROM "{topic}-{partition}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
-                )
-                for start, end in self._db.execute(pack_sql, (timestamp_ms,)).fetchall():
-                    offsets += (
-                        row[0] for row in self.read_rows(topic, partition, start, end) if row[1] >= timestamp_ms
-                    )
-            if offsets:
-                return int(min(offsets))
-            return self.end_offset(topic, partition)
+                sql = f'SELECT start, "end" FROM "{topic}-{partition}-packs" WHERE newest_ms >= ? ORDER BY 2 LIMIT 1'
+                for start, end in self._db.execute(sql, (timestamp_ms,)).fetchall():
+                    rows = self.read_rows(topic, partition, start, end)
+                    offsets += (offset for offset, written_ms, _, _ in rows if written_ms >= timestamp_ms)
+            return int(min(offsets)) if offsets else self.end_offset(topic, partition)
 
     def _read_loose(
         self, topic: str, partition: int, start: int, end: int, condition: "_SearchCondition"
     ) -> tuple[list[Row], int]:
         """Return a bounded number of loose records, and the offset to continue from."""
-        statement = (
-            f'SELECT * FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ? {condition.sql} ORDER BY 1'
-        )
+        sql = f'SELECT * FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ? {condition.sql} ORDER BY 1'
         rows = []
         size = 0
-        cursor = self._db.execute(statement, (start, end, *condition.parameters))
+        cursor = self._db.execute(sql, (start, end, *condition.parameters))
         for row in cursor:
             rows.append(row)
-            size += len(row[3] or b"")
+            size += len(row[_VALUE] or b"")
             if len(rows) >= _MAX_READ_RECORDS or size >= _MAX_READ_BYTES:
-                end = row[0] + 1
+                end = row[_OFFSET] + 1
                 break
         cursor.close()
         return rows, end
@@ -261,7 +248,7 @@ class RecordStore:
     def _read_pack_data(self, topic: str, partition: int, pack: _Pack) -> bytes:
         statement = f'SELECT data FROM "{topic}-{partition}-packs" WHERE "end" = ?'
         try:
-            return packs.decompress(self._db.execute(statement, (pack.end,)).fetchone()[0])
+            return zlib.decompress(self._db.execute(statement, (pack.end,)).fetchone()[0])
         except (zlib.error, TypeError):
             raise _corrupt_pack_error(topic, partition, pack) from None
 
@@ -274,16 +261,13 @@ class RecordStore:
             if only_offset is not None:
                 self._recent_point_reads.append((topic, partition, pack.end))
                 if self._recent_point_reads.count(self._recent_point_reads[-1]) > _POINT_READS_BEFORE_CACHING:
-                    only_offset = None
+                    only_offset = None  # the pack is read often, so decode and cache all of it
             is_partial = keys is not None or only_offset is not None
-            read_event: Callable[[BackReference], bytes]
-            read_event = (
-                partial(self.read_referenced_event, partition) if is_partial else self._make_event_reader(partition)
-            )
+            read_single_event = partial(self.read_referenced_event, partition)
+            read_event = read_single_event if is_partial else self._make_event_reader(partition)
             try:
-                rows = list(
-                    packs.decode_pack(self._read_pack_data(topic, partition, pack), read_event, keys, only_offset)
-                )
+                data = self._read_pack_data(topic, partition, pack)
+                rows = list(packs.decode_pack(data, read_event, keys, only_offset))
             except (struct.error, IndexError):
                 raise _corrupt_pack_error(topic, partition, pack) from None
             if is_partial:
@@ -300,10 +284,9 @@ class RecordStore:
                 topic = INPUT_TOPICS[backref.topic_index]
                 pack = self._find_pack(topic, partition, backref.offset)
                 rows = [] if pack is None else self._read_pack(topic, partition, pack)
-                events_by_topic[backref.topic_index] = {row[0]: row[3] for row in rows}
-            return events_by_topic[backref.topic_index].get(backref.offset) or self.read_referenced_event(
-                partition, backref
-            )
+                events_by_topic[backref.topic_index] = {offset: value for offset, _, _, value in rows}
+            event = events_by_topic[backref.topic_index].get(backref.offset)
+            return event or self.read_referenced_event(partition, backref)
 
         return read_event
 
@@ -329,8 +312,8 @@ class RecordStore:
             cursor = self._db.execute(statement, (self._packed_end_offset("decisions", partition),))
             for row in cursor:
                 decisions.append(row)
-                size += len(row[3] or b"")
-                if size >= PACK_BYTES and (ends := parse_input_offsets(row[3])) is not None:
+                size += len(row[_VALUE] or b"")
+                if size >= PACK_BYTES and (ends := parse_input_offsets(row[_VALUE])) is not None:
                     break
             cursor.close()
             if ends is None:
@@ -339,16 +322,15 @@ class RecordStore:
                 list(self.read_rows(topic, partition, self._packed_end_offset(topic, partition), end))
                 for topic, end in zip(INPUT_TOPICS, ends, strict=True)
             ]
-            self._write_batch(partition, decisions[-1][0] + 1, decisions, events_by_topic)
+            self._write_batch(partition, decisions[-1][_OFFSET] + 1, decisions, events_by_topic)
             return True
 
     def _write_batch(
         self, partition: int, batch_id: int, decisions: list[Row], events_by_topic: list[list[Row]]
     ) -> None:
         if decisions:
-            self._write_pack(
-                "decisions", partition, batch_id, decisions, packs.find_backrefs(decisions, events_by_topic)
-            )
+            backrefs = packs.find_backrefs(decisions, events_by_topic)
+            self._write_pack("decisions", partition, batch_id, decisions, backrefs)
         for topic, rows in zip(INPUT_TOPICS, events_by_topic, strict=True):
             if rows:
                 self._write_pack(topic, partition, batch_id, rows, {})
@@ -356,13 +338,12 @@ class RecordStore:
     def _write_pack(
         self, topic: str, partition: int, batch_id: int, rows: list[Row], backrefs: dict[int, BackReference]
     ) -> None:
-        start = rows[0][0]
-        end = rows[-1][0] + 1
-        key_hashes = packs.encode_key_hashes(packs.hash_keys({row[2] for row in rows}))
-        self._db.execute(
-            f'INSERT INTO "{topic}-{partition}-packs" VALUES (?, ?, ?, ?, ?, ?)',
-            (end, start, batch_id, max(row[1] for row in rows), key_hashes, packs.encode_pack(rows, backrefs)),
-        )
+        start = rows[0][_OFFSET]
+        end = rows[-1][_OFFSET] + 1
+        key_hashes = packs.encode_key_hashes(packs.hash_keys({row[_KEY] for row in rows}))
+        newest_ms = max(row[_TIMESTAMP] for row in rows)
+        columns = end, start, batch_id, newest_ms, key_hashes, packs.encode_pack(rows, backrefs)
+        self._db.execute(f'INSERT INTO "{topic}-{partition}-packs" VALUES (?, ?, ?, ?, ?, ?)', columns)
         self._db.execute(f'DELETE FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ?', (start, end))
 
     # ---- archiving --------------------------------------------------------------------------------------------------
@@ -370,7 +351,7 @@ class RecordStore:
     def drop_before(self, partition: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
         """Advance each topic's start offset to `ends[topic]`, deleting earlier records unless `is_needed`."""
         execute = self._db.execute
-        last_batch_id = 0
+        last_batch_id = 0  # the newest batch that holds a record to drop
         for topic, end in ends.items():
             statement = f'SELECT round FROM "{topic}-{partition}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
             last_batch_id = max([last_batch_id, *(batch_id for (batch_id,) in execute(statement, (end,)))])
@@ -380,19 +361,17 @@ class RecordStore:
         for topic in reversed(PACKED_TOPICS):
             table = f'"{topic}-{partition}-packs"'
             start = self.start_offset(topic, partition)
-            batch_end_cursor = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_batch_id,))
-            end = max(ends[topic], batch_end_cursor.fetchall()[0][0])
-            retained = [row for row in self.read_rows(topic, partition, start, ends[topic]) if is_needed(topic, row)]
-            rows_to_repack[topic] = list(self.read_rows(topic, partition, ends[topic], end))
+            new_start = ends[topic]
+            [(batch_end,)] = execute(f'SELECT ifnull(max("end"), 0) FROM {table} WHERE round <= ?', (last_batch_id,))
+            end = max(new_start, batch_end)
+            retained = [row for row in self.read_rows(topic, partition, start, new_start) if is_needed(topic, row)]
+            rows_to_repack[topic] = list(self.read_rows(topic, partition, new_start, end))
             execute(f"DELETE FROM {table} WHERE round <= ?", (last_batch_id,))
             execute(f'DELETE FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ?', (start, end))
             self._db.executemany(f'INSERT INTO "{topic}-{partition}" VALUES (?, ?, ?, ?)', retained)
-            execute(
-                "INSERT OR REPLACE INTO about VALUES (?, ?)", (_start_offset_key(topic, partition), str(ends[topic]))
-            )
-        self._write_batch(
-            partition, last_batch_id, rows_to_repack["decisions"], [rows_to_repack[topic] for topic in INPUT_TOPICS]
-        )
+            execute("INSERT OR REPLACE INTO about VALUES (?, ?)", (_start_offset_key(topic, partition), str(new_start)))
+        events_by_topic = [rows_to_repack[topic] for topic in INPUT_TOPICS]
+        self._write_batch(partition, last_batch_id, rows_to_repack["decisions"], events_by_topic)
 
     def invalidate_caches(self) -> None:
         """Call after a rollback, which may have reverted a pack or a format upgrade."""
@@ -421,8 +400,8 @@ class _SearchCondition:
 
     def matches(self, row: Row) -> bool:
         if self.keys is not None:
-            return row[2] in self.keys
-        return any(substring in (row[3] or b"") for substring in self.substrings or ())
+            return row[_KEY] in self.keys
+        return any(substring in (row[_VALUE] or b"") for substring in self.substrings or ())
 
 
 def already_archived_error(topic: str, partition: int, offset: int) -> LogError:

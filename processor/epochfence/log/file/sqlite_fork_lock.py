@@ -48,11 +48,10 @@ class _SqliteForkGuard:
                 self._condition.notify_all()
 
     def _before_fork(self) -> None:
+        thread = threading.get_ident()
         with self._condition:
-            self._forking_threads.add(threading.get_ident())
-            self._condition.wait_for(
-                lambda: self._depth_by_thread.keys() <= {threading.get_ident()}, _FORK_WAIT_TIMEOUT_S
-            )
+            self._forking_threads.add(thread)
+            self._condition.wait_for(lambda: self._depth_by_thread.keys() <= {thread}, _FORK_WAIT_TIMEOUT_S)
             for callback in self.before_fork:
                 callback()
 
@@ -64,10 +63,8 @@ class _SqliteForkGuard:
     def _after_in_child(self) -> None:
         # Another thread of the parent may have held the condition's lock, too.
         self._condition = threading.Condition(threading.Lock())
-        current_thread = threading.get_ident()
-        self._depth_by_thread = {
-            thread: depth for thread, depth in self._depth_by_thread.items() if thread == current_thread
-        }
+        survivor = threading.get_ident()
+        self._depth_by_thread = {thread: depth for thread, depth in self._depth_by_thread.items() if thread == survivor}
         self._forking_threads = set()
 
 

@@ -56,7 +56,10 @@ class SideFiles:
 
     def checkpoint_wal(self) -> None:
         """Copy the WAL into the database. Call outside a transaction, and close afterwards. Raises sqlite3.Error."""
-        if not self._is_outdated() and self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
+        if self._is_outdated():
+            return
+        is_busy = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]
+        if is_busy:
             raise sqlite3.OperationalError("another program keeps the deleted write-ahead log busy")
 
     def close(self) -> None:

@@ -125,9 +125,7 @@ def find_missing_acls(admin: AdminClient, role: Role, prefix: str, kinds: Sequen
     """
     required = [acl for acl in get_required_acls(role, prefix) if acl.resource_type in kinds and not acl.prefixed]
     names = {kind: list(dict.fromkeys(acl.name for acl in required if acl.resource_type == kind)) for kind in kinds}
-    allowed = {
-        kind: _fetch_authorized_operations(admin, kind, resource_names) for kind, resource_names in names.items()
-    }
+    allowed = {kind: _fetch_authorized_operations(admin, kind, names[kind]) for kind in names}
     return [acl for acl in required if _is_denied(allowed[acl.resource_type][acl.name], acl)]
 
 
@@ -143,9 +141,8 @@ def format_missing_acls(role: Role, missing: Sequence[Acl]) -> str:
 
 def raise_for_missing_acls(role: Role, missing: Sequence[Acl]) -> None:
     if missing:
-        raise AccessError(
-            f"{format_missing_acls(role, missing)}. `epochfence topics acls --role {role}` prints what it needs"
-        )
+        problem = format_missing_acls(role, missing)
+        raise AccessError(f"{problem}. `epochfence topics acls --role {role}` prints what it needs")
 
 
 def _fetch_authorized_operations(admin: AdminClient, kind: str, names: list[str]) -> dict[str, frozenset[str] | None]:
@@ -163,11 +160,7 @@ def _wait_for_operations(future: "Future[Any]") -> frozenset[str] | None:
     try:
         operations = future.result(RESPONSE_TIMEOUT_S + 1).authorized_operations
     except KafkaException as error:
-        if error.args[0].code() not in UNAUTHORIZED_CODES:
-            return None
-        return frozenset()
+        return frozenset() if error.args[0].code() in UNAUTHORIZED_CODES else None
     except TimeoutError:
         return None
-    if not operations:
-        return None
-    return frozenset(operation.name for operation in operations)
+    return frozenset(operation.name for operation in operations) if operations else None

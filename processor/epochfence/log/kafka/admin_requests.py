@@ -25,6 +25,8 @@ _NO_LEADER_CODES = LEADER_CHANGE_CODES | {KafkaError._NOENT}
 """_NOENT means "No leaders found". The admin client still reports it minutes after the election of a leader."""
 
 RESPONSE_TIMEOUT_S = 10.0
+EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 # Caller errors, for which a retry cannot succeed.
 _INVALID_REQUEST_CODES = {
@@ -71,10 +73,8 @@ def list_offsets(
     timeout_s: float = RESPONSE_TIMEOUT_S,
 ) -> dict[TopicPartition, int]:
     """Like `fetch_offset_info`, but return only the offsets. A timestamp after the last record gives -1."""
-    return {
-        topic_partition: int(info.offset)
-        for topic_partition, info in fetch_offset_info(action, admin, specs, isolation, timeout_s).items()
-    }
+    infos = fetch_offset_info(action, admin, specs, isolation, timeout_s)
+    return {tp: int(info.offset) for tp, info in infos.items()}
 
 
 def fetch_offset_info(
@@ -94,13 +94,10 @@ def fetch_offset_info(
     while True:
         futures = admin.list_offsets(dict(specs), isolation_level=isolation, request_timeout=timeout_s)
         if not any(map(_is_leaderless, futures.values())) and not _has_dead_leader(admin, futures):
-            return {
-                topic_partition: wait_for_response(action, future, format_describe_acl(topic_partition.topic))
-                for topic_partition, future in futures.items()
-            }
+            return {tp: wait_for_response(action, futures[tp], format_describe_acl(tp.topic)) for tp in futures}
         if time.monotonic() > deadline:
             raise no_response_error(action, "it has no leader")
-        for topic in {topic_partition.topic for topic_partition in specs}:
+        for topic in {tp.topic for tp in specs}:
             _refresh_leaders(action, admin, topic, timeout_s)
         time.sleep(_ELECTION_POLL_S)
 
@@ -154,8 +151,8 @@ def format_describe_acl(topic: str) -> str:
 
 def missing_acl_error(action: str, required_acl: str) -> AccessError:
     return AccessError(
-        f"could not {action}: the cluster does not allow it. A right is missing: {required_acl}. `epochfence topics acls` "
-        "prints what each role needs"
+        f"could not {action}: the cluster does not allow it. A right is missing: {required_acl}. "
+        "`epochfence topics acls` prints what each role needs"
     )
 
 
@@ -177,9 +174,7 @@ def lost_topic_error(topic: str, reason: str) -> ClusterError | UsageError:
         first_s = now_s
     _missing_topics[topic] = first_s, now_s
     message = f"{topic} is not there any more: {reason}. See `epochfence topics check`"
-    if now_s - first_s > _MISSING_TOPIC_GRACE_S:
-        return UsageError(message)
-    return ClusterError(message)
+    return UsageError(message) if now_s - first_s > _MISSING_TOPIC_GRACE_S else ClusterError(message)
 
 
 def mark_topic_present(topic: str) -> None:
@@ -189,6 +184,6 @@ def mark_topic_present(topic: str) -> None:
 
 def no_response_error(action: str, reason: str) -> ClusterError:
     return ClusterError(
-        f"could not {action}: the cluster does not answer ({reason}). Check that it runs, and check bootstrap_servers and "
-        "[kafka]. `epochfence broker start` starts one on this machine"
+        f"could not {action}: the cluster does not answer ({reason}). Check that it runs, and check bootstrap_servers "
+        "and [kafka]. `epochfence broker start` starts one on this machine"
     )

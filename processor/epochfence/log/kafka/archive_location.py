@@ -22,6 +22,4 @@ def fetch_archive_directory(
     """Return the directory that `epochfence archive` last wrote, on whichever machine it ran. Raises ClusterError."""
     topic = topic_metadata.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
     directory = read_schemas(admin, reader_config, topic).get(archive_location_key(topic_metadata))
-    if not directory:
-        return None
-    return Path(directory)
+    return Path(directory) if directory else None

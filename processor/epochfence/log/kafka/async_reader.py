@@ -36,19 +36,16 @@ class AsyncCommittedReader:
         Raises the errors of `reader.raise_unless_transient`, or ClusterError if the thread cannot be started.
         """
         with translate_thread_start_error():
-            future = self._prefetch or self._executor.submit(self._fetch_translating_errors)
+            future = self._prefetch or self._executor.submit(self._fetch)
             self._prefetch = None
         batch = await asyncio.wrap_future(future)
-        self._prefetch = self._executor.submit(self._fetch_translating_errors)
+        self._prefetch = self._executor.submit(self._fetch)
         return batch
-
-    def _fetch_translating_errors(self) -> FetchedBatch:
-        return call_kafka(f"read {self._topic}", self._fetch, f"READ on the topic {self._topic}")
 
     def _fetch(self) -> FetchedBatch:
         if self._closing.is_set():
             return FetchedBatch([], {}, set())
-        return self._reader.fetch()
+        return call_kafka(f"read {self._topic}", self._reader.fetch, f"READ on the topic {self._topic}")
 
     def pause(self, partitions: set[int]) -> None:
         """Pause exactly these partitions, and resume all others."""

@@ -52,8 +52,8 @@ def find_broker_faults(
         if config.get(VERIFICATION_SETTING, "true").lower() != "true":
             yield BrokerFault(
                 broker_id,
-                f"{VERIFICATION_SETTING} is false, so a late write can leave a transaction open for ever, and all readers "
-                "would wait behind it: set it to true",
+                f"{VERIFICATION_SETTING} is false, so a late write can leave a transaction open for ever, and all "
+                "readers would wait behind it: set it to true",
             )
         for name, client_setting, is_maximum in (
             ("transaction.max.timeout.ms", "transaction_timeout_ms", True),
@@ -64,10 +64,8 @@ def find_broker_faults(
             value = getattr(settings, client_setting)
             if limit is not None and (value > limit if is_maximum else value < limit):
                 change = "lower" if is_maximum else "raise"
-                yield BrokerFault(
-                    broker_id,
-                    f"{name} is {limit}, and {client_setting} is {value}: {change} {client_setting} to that limit",
-                )
+                message = f"{name} is {limit}, and {client_setting} is {value}: {change} {client_setting} to that limit"
+                yield BrokerFault(broker_id, message)
 
 
 def _check_internal_topics(
@@ -91,6 +89,4 @@ def _check_internal_topics(
 
 def _get_int(config: Mapping[str, str], name: str) -> int | None:
     text = config.get(name, "")
-    if not text.isdecimal():
-        return None
-    return int(text)
+    return int(text) if text.isdecimal() else None

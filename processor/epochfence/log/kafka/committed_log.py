@@ -6,13 +6,13 @@ checkpoint that ends their transaction (docs/protocol.md, "The seal").
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from types import TracebackType
 
 from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPartition
 from confluent_kafka.admin import OffsetSpec, TopicDescription
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import CommittedRecord, Span
+from epochfence.log.kafka import admin_requests
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, list_offsets, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
@@ -33,12 +33,6 @@ _STALL_TIMEOUT_S = 5.0
 _MAX_BUFFERED_RECORDS = 10_000
 _MAX_BUFFERED_BYTES = 4 << 20
 """Per-partition limit while the merge waits for a slower partition."""
-_EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-
-
-def _ignore_message(_line: str) -> None:
-    pass
 
 
 class CommittedLog:
@@ -55,7 +49,7 @@ class CommittedLog:
         name: str,
         *,
         stop: Callable[[], bool] = lambda: False,
-        notify: Callable[[str], None] = _ignore_message,
+        notify: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.topic = topic_name(settings.topic_prefix, name)
         self.admin = open_admin(settings, bootstrap)
@@ -75,9 +69,7 @@ class CommittedLog:
     def __enter__(self) -> "CommittedLog":
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._consumer.close()
         close_admin(self.admin)
 
@@ -93,13 +85,13 @@ class CommittedLog:
 
         Ending at the last stable offset instead would miss the newest decisions of a processor that has just died.
         """
-        earliest = self._fetch_offsets(partitions, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
-        high_watermark = self._fetch_offsets(partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
+        earliest = self._fetch_offsets(partitions, admin_requests.EARLIEST, IsolationLevel.READ_UNCOMMITTED)
+        high_watermark = self._fetch_offsets(partitions, admin_requests.LATEST, IsolationLevel.READ_UNCOMMITTED)
         return {partition: Span(earliest[partition], high_watermark[partition]) for partition in partitions}
 
     def fetch_tail_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
         """Return an empty span at each partition's last stable offset, for following only new records."""
-        stable = self._fetch_offsets(partitions, _LATEST, IsolationLevel.READ_COMMITTED)
+        stable = self._fetch_offsets(partitions, admin_requests.LATEST, IsolationLevel.READ_COMMITTED)
         return {partition: Span(offset, offset) for partition, offset in stable.items()}
 
     def _fetch_offsets(self, partitions: Sequence[int], spec: OffsetSpec, isolation: IsolationLevel) -> dict[int, int]:
@@ -115,8 +107,9 @@ class CommittedLog:
         Raises ClusterError if the cluster stops responding (while tailing, it waits instead), and LogError if records
         were deleted or are unreadable.
         """
-        merge = TimeMerge(partition for partition, span in spans.items() if span.start < span.end)
-        assigned = spans if follow else {partition: span for partition, span in spans.items() if span.start < span.end}
+        nonempty = {partition: span for partition, span in spans.items() if span.start < span.end}
+        merge = TimeMerge(nonempty)
+        assigned = spans if follow else nonempty
         self._reader.assign({partition: span.start for partition, span in assigned.items()})
         paused: set[int] = set()
         last_activity_s = time.monotonic()
@@ -159,8 +152,8 @@ class CommittedLog:
         unsealed = self._seal_filter.get_unsealed(partition)
         if unsealed:
             self._notify(
-                f"{self.topic}[{partition}]: the last {len(unsealed)} decisions, from offset {unsealed[0].offset} on, do "
-                "not count, because no checkpoint seals them. The processor decides their inputs again"
+                f"{self.topic}[{partition}]: the last {len(unsealed)} decisions, from offset {unsealed[0].offset} on, "
+                "do not count, because no checkpoint seals them. The processor decides their inputs again"
             )
 
     def _apply_backpressure(self, merge: TimeMerge, paused: set[int]) -> None:
@@ -177,9 +170,8 @@ class CommittedLog:
 
     def _report_stall(self, unfinished: frozenset[int]) -> None:
         partitions = sorted(unfinished)
-        self._fetch_offsets(
-            partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED
-        )  # raises ClusterError if no broker answers
+        # Rule out an outage first: this raises ClusterError if no broker responds.
+        self._fetch_offsets(partitions, admin_requests.LATEST, IsolationLevel.READ_UNCOMMITTED)
         self._notify(
             f"waiting in {self.topic}, partition {', '.join(map(str, partitions))}, for an open transaction. Reading "
             "continues when it ends or times out"

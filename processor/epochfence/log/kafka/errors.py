@@ -56,6 +56,9 @@ UNAUTHORIZED_CODES = frozenset(
     }
 )
 
+# INVALID_MSG means that the broker itself cannot read the record.
+_PERMANENT_CODES = MISSING_OFFSET_CODES | UNKNOWN_TOPIC_CODES | UNAUTHORIZED_CODES | {KafkaError.INVALID_MSG}
+
 
 def is_transient_error(error: KafkaError, partition: int | None, *, is_standalone: bool = False) -> bool:
     """Return whether librdkafka recovers from the error without skipping a record.
@@ -65,13 +68,8 @@ def is_transient_error(error: KafkaError, partition: int | None, *, is_standalon
     """
     code = error.code()
     is_broker_error = partition is not None and (code > 0 or code == KafkaError.UNKNOWN)
-    return code in (STANDALONE_TRANSIENT_CODES if is_standalone else TRANSIENT_CODES) or (
-        is_broker_error and code not in _PERMANENT_CODES
-    )
-
-
-# INVALID_MSG means that the broker itself cannot read the record.
-_PERMANENT_CODES = MISSING_OFFSET_CODES | UNKNOWN_TOPIC_CODES | UNAUTHORIZED_CODES | {KafkaError.INVALID_MSG}
+    transient_codes = STANDALONE_TRANSIENT_CODES if is_standalone else TRANSIENT_CODES
+    return code in transient_codes or (is_broker_error and code not in _PERMANENT_CODES)
 
 
 class RecordTooLargeError(PortableError):

@@ -6,14 +6,11 @@ A log's partition count is pinned at creation. Partitions added to its topics la
 from typing import NamedTuple
 
 from confluent_kafka import IsolationLevel, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import AdminClient
 
 from epochfence.log.interface import Bounds, TopicFacts
-from epochfence.log.kafka.admin_requests import list_offsets
+from epochfence.log.kafka.admin_requests import EARLIEST, LATEST, list_offsets
 from epochfence.log.kafka.topic_metadata import fetch_topic_descriptions
-
-_EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class StrayRecords(NamedTuple):
@@ -43,7 +40,7 @@ def find_stray_records(admin: AdminClient, topic_metadata: TopicFacts) -> list[S
     if not extras:
         return []
     action = "ask for the offsets of the extra partitions"
-    starts = list_offsets(action, admin, dict.fromkeys(extras, _EARLIEST), IsolationLevel.READ_COMMITTED)
-    ends = list_offsets(action, admin, dict.fromkeys(extras, _LATEST), IsolationLevel.READ_COMMITTED)
+    starts = list_offsets(action, admin, dict.fromkeys(extras, EARLIEST), IsolationLevel.READ_COMMITTED)
+    ends = list_offsets(action, admin, dict.fromkeys(extras, LATEST), IsolationLevel.READ_COMMITTED)
     ranges = [StrayRecords(extra.topic, extra.partition, Bounds(starts[extra], ends[extra])) for extra in extras]
     return [stray for stray in ranges if stray.offset_count > 0]

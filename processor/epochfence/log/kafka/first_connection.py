@@ -44,6 +44,7 @@ _DEFAULT_PORT = 9092
 _CORRELATION_ID = 1
 _HANDSHAKE = struct.pack(">ihhihh", 12, 17, 1, _CORRELATION_ID, -1, 0)
 _ILLEGAL_SASL_STATE = 34
+_RESPONSE_HEADER = struct.Struct(">ihi")
 _MAX_RESPONSE_BYTES = 10_000
 
 
@@ -77,9 +78,8 @@ def _wait_until_connected(admin: AdminClient, config: Mapping[str, Any], errors:
         auth_failure = next(filter(_is_auth_failure, errors), None)
         if auth_failure is not None:
             first_failure_s = first_failure_s or now_s
-            if now_s - first_failure_s > _AUTH_FAILURE_GRACE_S or any(
-                error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors
-            ):
+            all_brokers_down = any(error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors)
+            if all_brokers_down or now_s - first_failure_s > _AUTH_FAILURE_GRACE_S:
                 if _NO_SASL_TEXT in auth_failure.str():
                     _validate_security_protocol(config)
                 raise _build_auth_error(config, auth_failure)
@@ -89,19 +89,15 @@ def _wait_until_connected(admin: AdminClient, config: Mapping[str, Any], errors:
     if not future.done() or future.exception() is not None:
         # The request itself reports only a timeout, so take the cause from the error events.
         reasons = [_extract_reason(error) for error in errors if error.code() != KafkaError._ALL_BROKERS_DOWN]
-        raise no_response_error(
-            f"reach the cluster at {config['bootstrap.servers']}",
-            next(iter(reasons), f"no answer in {RESPONSE_TIMEOUT_S:.0f} s"),
-        )
+        reason = reasons[0] if reasons else f"no answer in {RESPONSE_TIMEOUT_S:.0f} s"
+        raise no_response_error(f"reach the cluster at {config['bootstrap.servers']}", reason)
 
 
 def _is_auth_failure(error: KafkaError) -> bool:
     """Distinguish rejected credentials from a dropped connection, which has the same error codes."""
     if _TLS_ALERT_TEXT in error.str():
         return True
-    return (
-        error.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) and _CONNECTION_LOST.search(error.str()) is None
-    )
+    return error.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) and not _CONNECTION_LOST.search(error.str())
 
 
 def _extract_reason(error: KafkaError) -> str:
@@ -159,9 +155,7 @@ class ListenerSecurity(NamedTuple):
     def protocol(self) -> str:
         """The value of security.protocol."""
         transport = "SSL" if self.tls else "PLAINTEXT"
-        if self.mechanisms is None:
-            return transport
-        return f"SASL_{transport}"
+        return transport if self.mechanisms is None else f"SASL_{transport}"
 
 
 def _validate_security_protocol(config: Mapping[str, Any]) -> None:
@@ -172,12 +166,10 @@ def _validate_security_protocol(config: Mapping[str, Any]) -> None:
         if listener is None:
             continue
         if listener.protocol != configured:
-            mechanisms = ""
+            actual = listener.protocol
             if listener.mechanisms:
-                mechanisms = f" with sasl.mechanism {' or '.join(listener.mechanisms)}"
-            raise AccessError(
-                f"{host}:{port} speaks {listener.protocol}{mechanisms}, and security.protocol under [kafka] is {configured}"
-            )
+                actual += f" with sasl.mechanism {' or '.join(listener.mechanisms)}"
+            raise AccessError(f"{host}:{port} speaks {actual}, and security.protocol under [kafka] is {configured}")
         return
 
 
@@ -190,32 +182,27 @@ def probe_listener(host: str, port: int) -> ListenerSecurity | None:
     for tls in (False, True):
         try:
             with socket.create_connection((host, port), _PROBE_TIMEOUT_S) as tcp_socket:
-                connection = tcp_socket
-                if tls:
-                    connection = tls_context.wrap_socket(tcp_socket, server_hostname=host)
+                connection = tls_context.wrap_socket(tcp_socket, server_hostname=host) if tls else tcp_socket
                 connection.sendall(_HANDSHAKE)
-                return ListenerSecurity(tls, _read_mechanisms(_recv_exactly(connection, 4), connection))
+                return ListenerSecurity(tls, _read_mechanisms(connection))
         except (OSError, ValueError, struct.error):
             continue
     return None
 
 
-def _read_mechanisms(size_prefix: bytes, connection: socket.socket) -> tuple[str, ...] | None:
-    """Read a SaslHandshake response. Raises ValueError if it is malformed.
-
-    After a 10-byte header (correlation id, error code, count) come the length-prefixed mechanism names.
-    """
-    (length,) = struct.unpack(">i", size_prefix)
-    if not 10 <= length <= _MAX_RESPONSE_BYTES:
+def _read_mechanisms(connection: socket.socket) -> tuple[str, ...] | None:
+    """Read the length-prefixed mechanism names of a SaslHandshake response. Raises ValueError if it is malformed."""
+    (length,) = struct.unpack(">i", _recv_exactly(connection, 4))
+    if not _RESPONSE_HEADER.size <= length <= _MAX_RESPONSE_BYTES:
         raise ValueError("no answer of Kafka's")
     response = _recv_exactly(connection, length)
-    correlation, error, count = struct.unpack_from(">ihi", response)
-    if correlation != _CORRELATION_ID:
+    correlation_id, error_code, count = _RESPONSE_HEADER.unpack_from(response)
+    if correlation_id != _CORRELATION_ID:
         raise ValueError("no answer to this request")
-    if error == _ILLEGAL_SASL_STATE:
+    if error_code == _ILLEGAL_SASL_STATE:
         return None
     names = []
-    position = 10
+    position = _RESPONSE_HEADER.size
     for _ in range(count):
         (name_length,) = struct.unpack_from(">h", response, position)
         names.append(response[position + 2 : position + 2 + name_length].decode())

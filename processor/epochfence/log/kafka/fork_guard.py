@@ -1,4 +1,4 @@
-"""Keeps a forked process from closing the Kafka clients of its parent.
+"""Keep a forked process from closing the Kafka clients of its parent.
 
 Their threads do not exist in the child. If such a client is closed or freed there, librdkafka hangs or aborts.
 """

@@ -13,8 +13,7 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
-from epochfence.log.interface import TooLargeError as TooLargeError
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, TooLargeError
 from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import (
     format_describe_acl,
@@ -130,11 +129,9 @@ class InputTopics:
 
     def _get_partition_count(self, topic: str) -> int:
         if topic not in self._partition_counts:
-            self._partition_counts[topic] = len(
-                wait_for_response(
-                    f"describe {topic}", self._description_futures[topic], format_describe_acl(topic)
-                ).partitions
-            )
+            future = self._description_futures[topic]
+            description = wait_for_response(f"describe {topic}", future, format_describe_acl(topic))
+            self._partition_counts[topic] = len(description.partitions)
         return self._partition_counts[topic]
 
     def translate_delivery_error(self, record: OutgoingRecord, error: KafkaError) -> EpochfenceError:

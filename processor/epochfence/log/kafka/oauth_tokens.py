@@ -76,7 +76,7 @@ class TokenCache:
 
     def __init__(self, provider: Callable[[], tuple[str, float]]) -> None:
         self._provider = provider
-        self._token_and_expiry = ("", 0.0)
+        self._token_and_expiry = ("", 0.0)  # one attribute, so that the renewal thread replaces both atomically
         self._renew_at_s = 0.0
         self._reset_thread_state()
         os.register_at_fork(after_in_child=self._reset_thread_state)
@@ -99,13 +99,17 @@ class TokenCache:
             if has_lock:
                 self._lock.release()
 
+    def _remaining_lifetime_s(self) -> float:
+        _, expires_s = self._token_and_expiry
+        return expires_s - time.time()
+
     def _is_valid(self) -> bool:
-        return time.time() + _EXPIRY_MARGIN_S < self._token_and_expiry[1]
+        return self._remaining_lifetime_s() > _EXPIRY_MARGIN_S
 
     def _fetch(self) -> None:
-        self._token_and_expiry = self._provider()
+        _, expires_s = self._token_and_expiry = self._provider()
         now_s = time.time()
-        self._renew_at_s = now_s + min((self._token_and_expiry[1] - now_s) / 2, _MAX_TOKEN_AGE_S)
+        self._renew_at_s = now_s + min((expires_s - now_s) / 2, _MAX_TOKEN_AGE_S)
 
     def _renew_in_background(self) -> None:
         """Wait only briefly for the new token, because a service that is down may hang."""
@@ -121,9 +125,7 @@ class TokenCache:
             self._fetch()
         except (AccessError, ClusterError) as error:
             self._renew_at_s = time.time() + _RETRY_S
-            log.warning(
-                "the token was not renewed", why=str(error), valid_for_s=round(self._token_and_expiry[1] - time.time())
-            )
+            log.warning("the token was not renewed", why=str(error), valid_for_s=round(self._remaining_lifetime_s()))
 
 
 @cache

@@ -66,10 +66,7 @@ def translate_security_config(kafka: dict[str, Any]) -> dict[str, Any]:
     translated: dict[str, Any] = {}
     for name, value in kafka.items():
         if name in _KAFKA_PYTHON_OPTIONS:
-            if name == "security.protocol":
-                translated[_KAFKA_PYTHON_OPTIONS[name]] = value.upper()
-            else:
-                translated[_KAFKA_PYTHON_OPTIONS[name]] = value
+            translated[_KAFKA_PYTHON_OPTIONS[name]] = value.upper() if name == "security.protocol" else value
         elif name == "ssl.endpoint.identification.algorithm":
             translated["ssl_check_hostname"] = value == "https"
         elif name.startswith(_SECURITY_PREFIXES):
@@ -135,12 +132,9 @@ class TransactionInspector:
             ]
             if not open_producers:
                 return []
-            id_by_producer = self._fetch_transactional_ids({producer.producer_id for _, producer in open_producers})
-            transactional_ids = {
-                id_by_producer[producer.producer_id]
-                for _, producer in open_producers
-                if producer.producer_id in id_by_producer
-            }
+            producer_ids = {producer.producer_id for _, producer in open_producers}
+            id_by_producer = self._fetch_transactional_ids(producer_ids)
+            transactional_ids = {id_by_producer[producer_id] for producer_id in producer_ids & id_by_producer.keys()}
             descriptions = self._admin.describe_transactions(transactional_ids) if transactional_ids else {}
             # Access to a random id implies a wildcard ACL.
             can_describe_all = self._can_describe(f"{uuid.uuid4()}")
@@ -157,32 +151,25 @@ class TransactionInspector:
         Requires READ on the topic. The transactional id is empty if this client may not describe it.
         """
         try:
-            states = self._admin.describe_producers(
-                [self._kafka.TopicPartition(*partition) for partition in partitions]
-            )
+            states = self._admin.describe_producers([self._kafka.TopicPartition(*tp) for tp in partitions])
         except (self._kafka_error, OSError) as error:
             raise CannotAskError(_summarize_error(error)) from None
         oldest: dict[tuple[str, int], int] = {}
         for partition, state in states.items():
-            starts = [
-                (producer.current_transaction_start_offset, producer.producer_id) for producer in state.active_producers
-            ]
+            producers = state.active_producers
+            starts = [(producer.current_transaction_start_offset, producer.producer_id) for producer in producers]
             if open_starts := [(offset, producer_id) for offset, producer_id in starts if offset >= 0]:
-                oldest[partition.topic, partition.partition] = min(open_starts)[1]
+                _, oldest[partition.topic, partition.partition] = min(open_starts)
         id_by_producer: dict[int, str] = {}
         with suppress(self._kafka_error, OSError):  # it asks every broker, and one may be down
             id_by_producer = self._fetch_transactional_ids(set(oldest.values()))
-        return {
-            partition: (producer_id, id_by_producer.get(producer_id, "")) for partition, producer_id in oldest.items()
-        }
+        return {tp: (producer_id, id_by_producer.get(producer_id, "")) for tp, producer_id in oldest.items()}
 
     def _fetch_transactional_ids(self, producer_ids: set[int]) -> dict[int, str]:
         if not producer_ids:
             return {}
         by_broker = self._admin.list_transactions(producer_id_filters=sorted(producer_ids))
-        return {
-            listing.producer_id: listing.transactional_id for listings in by_broker.values() for listing in listings
-        }
+        return {entry.producer_id: entry.transactional_id for entries in by_broker.values() for entry in entries}
 
     def fetch_max_api_versions(self, broker: int) -> dict[int, int]:
         """Return the broker's highest supported version for each API key."""
@@ -232,28 +219,24 @@ def _build_open_transaction(
 ) -> OpenTransaction:
     """Combine a partition's producer state with the coordinator's description of the transaction."""
     transactional_id = id_by_producer.get(producer.producer_id)
-    transaction = None
-    if transactional_id is not None:
-        transaction = descriptions.get(transactional_id)
+    transaction = None if transactional_id is None else descriptions.get(transactional_id)
     is_open = transaction is not None and partition in transaction.topic_partitions
     since_ms = transaction.transaction_start_time_ms if transaction is not None and is_open else producer.last_timestamp
     # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
     is_latest = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
     return OpenTransaction(
-        partition.topic,
-        partition.partition,
-        producer.producer_id,
-        producer.current_transaction_start_offset,
-        transactional_id,
-        since_ms,
-        transaction.transaction_timeout_ms if transaction is not None else None,
-        not is_open and (transactional_id is not None or can_describe_all),
-        transaction.state.value if transaction is not None and is_latest else "",
+        topic=partition.topic,
+        partition=partition.partition,
+        producer_id=producer.producer_id,
+        start_offset=producer.current_transaction_start_offset,
+        transactional_id=transactional_id,
+        since_ms=since_ms,
+        timeout_ms=transaction.transaction_timeout_ms if transaction is not None else None,
+        hanging=not is_open and (transactional_id is not None or can_describe_all),
+        state=transaction.state.value if transaction is not None and is_latest else "",
     )
 
 
 def _summarize_error(error: Exception) -> str:
     first_line = str(error).splitlines()[0] if str(error) else ""
-    if first_line:
-        return f"{type(error).__name__}: {first_line}"
-    return type(error).__name__
+    return f"{type(error).__name__}: {first_line}" if first_line else type(error).__name__

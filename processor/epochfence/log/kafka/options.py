@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES
 from epochfence.log.kafka.oauth_tokens import get_token_cache
-from epochfence.log.topics import RECORD_OVERHEAD_BYTES, required_message_bytes
+from epochfence.log.topics import required_message_bytes
 from epochfence.logger import EscapingFilter
 from epochfence.settings import Settings
 
@@ -291,11 +291,8 @@ def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[s
             raise ClusterError(
                 "token_provider has given no token within 10 s: check the service that it asks"
             ) from None
-        if (
-            config_hash in _working_config_hashes
-            or reason.code() == KafkaError._CRIT_SYS_RESOURCE
-            or "Failed to create thread" in message
-        ):
+        is_out_of_resources = reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in message
+        if is_out_of_resources or config_hash in _working_config_hashes:
             raise ClusterError(f"a Kafka client could not be opened on this machine: {message}") from None
         raise UsageError(f"the settings under [kafka] do not fit: {message}") from None
     except (TypeError, ValueError) as error:  # a value of a wrong type, such as a list
@@ -397,16 +394,8 @@ def _merge_config(
             raise UsageError(f"token_provider needs sasl.mechanism OAUTHBEARER, but [kafka] names {mechanism}")
         oauth_config = {"sasl.mechanism": mechanism, "oauth_cb": get_token_cache(settings.token_provider)}
         tuned = {**tuned, "security.protocol": "SASL_SSL", **oauth_config}
-    # Drop producer-only compression options for consumers, which would log a warning about them.
-    user_config = {
-        name: value
-        for name, value in settings.kafka.items()
-        if not ("group.id" in fixed and name.startswith("compression."))
-    }
-    return {
-        **tuned,
-        **user_config,
-        **fixed,
-        "bootstrap.servers": bootstrap,
-        "logger": LIBRDKAFKA_LOGGER,
-    }
+    user_config = settings.kafka
+    if "group.id" in fixed:
+        # A consumer would log a warning about the producer-only compression options.
+        user_config = {name: value for name, value in user_config.items() if not name.startswith("compression.")}
+    return {**tuned, **user_config, **fixed, "bootstrap.servers": bootstrap, "logger": LIBRDKAFKA_LOGGER}

@@ -17,11 +17,11 @@ from contextlib import suppress
 from typing import Any
 
 from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec, TopicDescription
+from confluent_kafka.admin import AdminClient, TopicDescription
 
 from epochfence.errors import AccessError, LogError
 from epochfence.log.interface import Bounds, iter_search_starts
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, list_offsets, no_response_error
+from epochfence.log.kafka.admin_requests import LATEST, RESPONSE_TIMEOUT_S, failed_with, list_offsets, no_response_error
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
@@ -30,7 +30,6 @@ from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import schema_key
 
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _TAIL_OFFSETS = 2
 """A partition of `decisions` normally ends with a checkpoint and a commit marker."""
 _READ_TIMEOUT_S = 30.0
@@ -50,7 +49,7 @@ class PartitionCountResolver:
         self._admin = admin
         self._reader_config = reader_config
         self._decisions = decisions
-        specs = {TopicPartition(decisions.name, partition): _LATEST for partition in range(len(decisions.partitions))}
+        specs = {TopicPartition(decisions.name, partition): LATEST for partition in range(len(decisions.partitions))}
         ends = list_offsets(f"ask for the offsets of {decisions.name}", admin, specs, IsolationLevel.READ_COMMITTED)
         self._stable_offsets = {topic_partition.partition: end for topic_partition, end in ends.items() if end > 0}
         self.checkpoint = self._find_checkpoint()
@@ -91,23 +90,21 @@ class PartitionCountResolver:
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:
             for partition, end in self._stable_offsets.items():
-                history = KafkaHistory(
-                    partition, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s
-                )
+                history = self._open_history(partition, deadline_s)
                 if not list(history.read(self._decisions.name, end - 1, end)):
                     return False
         except Stopped:
             raise no_response_error(f"read {self._decisions.name}", "its end did not come in time") from None
         return True
 
+    def _open_history(self, partition: int, deadline_s: float) -> KafkaHistory:
+        return KafkaHistory(partition, self._admin, self._reader_config, stop=lambda: time.monotonic() > deadline_s)
+
     def _find_checkpoint(self) -> Checkpoint | None:
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:
             for partition, end in sorted(self._stable_offsets.items()):
-                history = KafkaHistory(
-                    partition, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s
-                )
-                checkpoint = self._find_checkpoint_before(history, end)
+                checkpoint = self._find_checkpoint_before(self._open_history(partition, deadline_s), end)
                 if checkpoint is not None:
                     return checkpoint
         except AccessError:

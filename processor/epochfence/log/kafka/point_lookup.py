@@ -5,6 +5,9 @@ Kafka has no index by key, so the searches rely on these orderings:
 - `seq` numbers a partition's decisions without gaps. Offsets grow faster, because transaction markers use them too.
 - A call's *incarnation* is the offset of the ToolCall event that opened it, and ToolCalls are decided in offset order.
 
+For example, if earlier searches saw seq 100 at offset 150 and seq 900 at offset 1350 (two *anchors*), then seq 500 is
+probably near offset 750. The search seeks a little before that, and scans forward or narrows the range.
+
 A decision is valid only once *sealed* by the checkpoint that ends its transaction. An invalid (*void*) decision can
 have the same `seq` as a later, valid one (docs/protocol.md, "The seal").
 """
@@ -82,13 +85,11 @@ class PointLookup:
         schema_lookup: SchemaLookup,
         admin: AdminClient | None = None,
     ) -> None:
-        self._topic_metadata = topic_metadata
+        self._decisions_topic = topic_metadata.decisions_topic
+        self._tool_calls_topic = topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
-        if admin is None:
-            self._admin = open_admin(settings, bootstrap)
-        else:
-            self._admin = admin
+        self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
         self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)
@@ -103,12 +104,15 @@ class PointLookup:
             for reader in self._readers.values():
                 reader.consumer.close()
 
+    def _decode(self, record: CommittedRecord) -> CommittedDecision:
+        return decode_committed(self._decisions_topic, record, self._decoder)
+
     def fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
         """Find the decision with this `seq` by interpolation search between known (seq, offset) anchors.
 
         Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
-        topic = self._topic_metadata.decisions_topic
+        topic = self._decisions_topic
         with self._lock:
             anchors = self._anchors[partition]
             low, high = self._fetch_bounds(partition)
@@ -119,17 +123,15 @@ class PointLookup:
             for attempt in count():
                 if low >= high:
                     break
-                # Aim slightly early, since scans only go forward. Bisect on every other attempt to bound the worst
-                # case.
-                guess = _estimate_offset(
-                    seq - _LINEAR_SCAN_LIMIT // 4, before, after, low, high, bisect=attempt > 0 and attempt % 2 == 0
-                )
+                target_seq = seq - _LINEAR_SCAN_LIMIT // 4  # aim slightly early, since scans only go forward
+                should_bisect = attempt > 0 and attempt % 2 == 0  # bounds the worst case
+                guess = _estimate_offset(target_seq, before, after, low, high, bisect=should_bisect)
                 with closing(self._read_records(topic, partition, guess)) as records:
                     first = next(records, None)
                     if first is None or first.offset >= high:
                         high = guess
                         continue
-                    anchor = _SeqAnchor(decode_committed(topic, first, self._decoder).decision.seq, first.offset)
+                    anchor = _SeqAnchor(self._decode(first).decision.seq, first.offset)
                     _add_anchor(anchors, anchor)
                     if 0 <= seq - anchor.seq <= _LINEAR_SCAN_LIMIT:
                         committed = self._scan_to_seq(chain([first], records), seq)
@@ -162,11 +164,7 @@ class PointLookup:
                 if not 0 < seq - current_seq <= _NEARBY_RECORDS:
                     return
                 record = next((record for record_seq, record in numbered if record_seq == seq), None)
-                committed = (
-                    None
-                    if record is None
-                    else decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
-                )
+                committed = None if record is None else self._decode(record)
                 if committed is None or committed.decision.seq != seq:
                     return
                 yield committed
@@ -174,7 +172,7 @@ class PointLookup:
 
     def fetch_newest_snapshot(self, partition: int, start: int = 0) -> LocatedSnapshot | None:
         """Return the newest snapshot (index of unfinished calls) at or after offset `start`, or None."""
-        topic = self._topic_metadata.decisions_topic
+        topic = self._decisions_topic
         with self._lock:
             deadline_s = time.monotonic() + _SNAPSHOT_TIMEOUT_S
             if topic not in self._readers:
@@ -190,18 +188,18 @@ class PointLookup:
 
     def fetch_open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
         """Fetch the decisions that the newest snapshot lists. None means that the caller must scan from `start`."""
-        topic = self._topic_metadata.decisions_topic
+        topic = self._decisions_topic
         located = self.fetch_newest_snapshot(partition, start)
         if located is None:
             return None
         with self._lock:
             first = self._read_first(topic, partition, start) if start and located.snapshot.entries else None
-        first_seq = 0 if first is None else decode_committed(topic, first, self._decoder).decision.seq
+        first_seq = 0 if first is None else self._decode(first).decision.seq
         work = fetch_snapshot_work(located, partial(self.fetch_decisions, partition), tool_prefix, first_seq)
         return work if work is not None and work.read_from > start else None
 
     def _fetch_bounds(self, partition: int) -> Bounds:
-        return KafkaHistory(partition, self._admin, self._config).bounds(self._topic_metadata.decisions_topic)
+        return KafkaHistory(partition, self._admin, self._config).bounds(self._decisions_topic)
 
     def _scan_to_seq(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
         """Return the sealed decision with this `seq` among `records`, or None."""
@@ -211,18 +209,18 @@ class PointLookup:
             except DecodeError:
                 continue
             if current_seq == seq:
-                return decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
+                return self._decode(record)
             if current_seq > seq:
                 break
         return None
 
     def _read_sealed(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
-        with closing(self._read_records(self._topic_metadata.decisions_topic, partition, offset)) as records:
+        with closing(self._read_records(self._decisions_topic, partition, offset)) as records:
             yield from filter_sealed(records, self._decoder)
 
     def fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
         """Return the ToolCall at this offset. Raises LogError if there is none, and ClusterError on timeout."""
-        topic = self._topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
+        topic = self._tool_calls_topic
         with self._lock:
             record = self._prefetched_tool_calls.pop((partition, offset), None)
             if record is None:
@@ -251,7 +249,6 @@ class PointLookup:
 
         Stops after the first one that satisfies `stop_at`. Raises ClusterError if the scan exceeds 5 s.
         """
-        topic = self._topic_metadata.decisions_topic
         key = later.decision.call_id.encode()
         decisions: list[CommittedDecision] = []
         deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
@@ -260,13 +257,13 @@ class PointLookup:
                 if record.offset >= later.offset:
                     break
                 if record.key == key:
-                    earlier = decode_committed(topic, record, self._decoder)
+                    earlier = self._decode(record)
                     if earlier.decision.incarnation == later.decision.incarnation:
                         decisions.append(earlier)
                         if stop_at(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
                             break
                 elif time.monotonic() > deadline_s:
-                    action = f"read {topic}[{later.partition}] from @{record.offset} on"
+                    action = f"read {self._decisions_topic}[{later.partition}] from @{record.offset} on"
                     raise no_response_error(action, "there are too many records")
         return decisions
 
@@ -275,14 +272,13 @@ class PointLookup:
 
         The result is limited to the newest NEARBY_MAX_BYTES.
         """
-        topic = self._topic_metadata.decisions_topic
         key = later.decision.call_id.encode()
         with self._lock:
             earliest = self._fetch_bounds(later.partition).earliest
             start = max(earliest, later.offset - 2 * distance)  # each decision may be followed by a marker
             with closing(self._read_sealed(later.partition, start)) as records:
                 matches = collect_newest_by_key(takewhile(lambda record: record.offset < later.offset, records), key)
-        return [decode_committed(topic, record, self._decoder) for record in matches]
+        return [self._decode(record) for record in matches]
 
     def fetch_tail(self, partition: int, offset: int) -> list[CommittedRecord]:
         """Return the last few thousand decisions before `offset`, or an empty list on timeout."""
@@ -322,27 +318,25 @@ class PointLookup:
 
     def _read_input_progress(self, partition: int, offset: int, end: int) -> _InputProgress | None:
         """Return the processor's position in `tool-calls`, from the first decision in [offset, end) that shows it."""
-        topic = self._topic_metadata.decisions_topic
-        tool_calls_topic = self._topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
-        with closing(self._read_records(topic, partition, offset)) as records:
+        with closing(self._read_records(self._decisions_topic, partition, offset)) as records:
             for record in records:
                 if record.offset >= end:
                     break
-                decision = decode_committed(topic, record, self._decoder).decision
-                if decision.input.topic == tool_calls_topic:
+                decision = self._decode(record).decision
+                if decision.input.topic == self._tool_calls_topic:
                     return _InputProgress(record.offset, decision.input.offset + 1)
                 if decision.checkpoint is not None:
-                    (next_offset,) = (
-                        position.next_offset
-                        for position in decision.checkpoint.inputs
-                        if position.topic == tool_calls_topic
-                    )
-                    return _InputProgress(record.offset, next_offset)
+                    inputs = decision.checkpoint.inputs
+                    (position,) = (position for position in inputs if position.topic == self._tool_calls_topic)
+                    return _InputProgress(record.offset, position.next_offset)
         return None
 
     def fetch_newest_checkpoint(self, partition: int) -> Checkpoint | None:
-        """Return the partition's newest checkpoint, or None if it has no decisions."""
-        topic = self._topic_metadata.decisions_topic
+        """Return a checkpoint from the partition's tail, or None if it has no decisions.
+
+        Normally this is the newest. After an aborted transaction it may be an older one, and its seal is not checked.
+        """
+        topic = self._decisions_topic
         with self._lock:
             bounds = self._fetch_bounds(partition)
             distance = 2  # the last decision and the marker that commits it
@@ -350,7 +344,7 @@ class PointLookup:
                 start = max(bounds.earliest, bounds.high_watermark - distance)
                 with closing(self._read_records(topic, partition, start)) as records:
                     for record in records:
-                        checkpoint = decode_committed(topic, record, self._decoder).decision.checkpoint
+                        checkpoint = self._decode(record).decision.checkpoint
                         if checkpoint is not None:
                             return checkpoint
                 if start == bounds.earliest:

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from operator import methodcaller
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
@@ -84,8 +85,9 @@ class EventProducer(ClientOwner):
         self._last_record_id += 1
         record_id = self._last_record_id
         self._pending[record_id] = record
+        on_delivery = partial(self._on_delivery, record_id)
         try:
-            producer.produce(*record[:4], on_delivery=partial(self._on_delivery, record_id))
+            producer.produce(record.topic, record.value, record.key, record.partition, on_delivery=on_delivery)
         except (BufferError, KafkaException):
             del self._pending[record_id]
             raise
@@ -116,9 +118,7 @@ class EventProducer(ClientOwner):
         deadline = time.monotonic() + timeout_s
         self._request_producer_id(timeout_s)
         while len(self) and (remaining_s := deadline - time.monotonic()) > 0:
-            self._run_callbacks(
-                lambda producer, remaining_s=remaining_s: producer.flush(min(_PROBE_INTERVAL_S, remaining_s))  # type: ignore[misc]
-            )
+            self._run_callbacks(methodcaller("flush", min(_PROBE_INTERVAL_S, remaining_s)))
             self.poll(0)
 
     def close(self) -> None:
@@ -162,9 +162,9 @@ class EventProducer(ClientOwner):
             with suppress(KafkaException, SystemError):
                 producer.flush(_FINAL_FLUSH_TIMEOUT_S)
             with self._lock:
-                has_undelivered = bool(self._resend_queue) or any(
-                    record_id <= last_record_id for record_id in self._pending
-                )
+                # Records with later ids belong to a producer that another thread has opened meanwhile.
+                has_in_flight = any(record_id <= last_record_id for record_id in self._pending)
+                has_undelivered = has_in_flight or bool(self._resend_queue)
             if has_undelivered:
                 self._awaiting_replacement = producer, "it failed while records were in flight"
 

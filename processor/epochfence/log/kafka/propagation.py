@@ -35,9 +35,7 @@ def wait_for_every_broker(
         requests = [
             admin.describe_configs(resources, broker=broker, request_timeout=RESPONSE_TIMEOUT_S) for broker in brokers
         ]
-        expected = {
-            future: topics[topic.name] for futures_by_topic in requests for topic, future in futures_by_topic.items()
-        }
+        expected = {future: topics[topic.name] for request in requests for topic, future in request.items()}
         done, _ = futures.wait(expected, RESPONSE_TIMEOUT_S + 1)
         return not any(_is_stale(future, expected[future]) for future in done)
 

@@ -22,6 +22,8 @@ from epochfence.log.interface import (
     with_snapshot,
 )
 from epochfence.log.kafka.admin_requests import (
+    EARLIEST,
+    LATEST,
     RESPONSE_TIMEOUT_S,
     list_offsets,
     lost_topic_error,
@@ -40,8 +42,6 @@ _HISTORY_BATCH_SIZE: Final = 500
 """Small enough for a batch to fit in the CPU cache."""
 _HISTORY_POLL_TIMEOUT_S: Final = 0.05
 _STALL_WARNING_S: Final = 15.0
-_EARLIEST: Final[OffsetSpec] = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-_LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _PREFETCH_CONFIG: Final = {"queued.min.messages": 20_000}
 _NEW_TUPLE: Final[Any] = tuple.__new__
 """Builds a named tuple three times as fast as its constructor."""
@@ -58,11 +58,10 @@ def raise_unless_transient(error: KafkaError, topic: str, partition: int | None,
     location = f"{topic}[{partition}]"
     is_group_error = error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
     required_acl = f"READ on the group {group}" if is_group_error else f"READ on the topic {topic}"
-    translated: EpochfenceError
     if error.code() in MISSING_OFFSET_CODES:
-        translated = LogError(f"{location}: records were deleted while they were read: {error.str()}")
-    elif error.code() in UNKNOWN_TOPIC_CODES:
-        translated = lost_topic_error(topic, error.str())
+        raise LogError(f"{location}: records were deleted while they were read: {error.str()}")
+    if error.code() in UNKNOWN_TOPIC_CODES:
+        translated: EpochfenceError = lost_topic_error(topic, error.str())
     else:
         translated = translate_kafka_error(f"read {location}", error, required_acl)
     raise translated
@@ -92,9 +91,8 @@ class CommittedReader:
         """
 
     def assign(self, start_offsets: Mapping[int, int]) -> None:
-        self.consumer.assign(
-            [TopicPartition(self._topic, partition, offset) for partition, offset in start_offsets.items()]
-        )
+        partitions = [TopicPartition(self._topic, partition, offset) for partition, offset in start_offsets.items()]
+        self.consumer.assign(partitions)
         self.eof_offsets = {}
 
     def poll_batch(self, max_records: int, timeout_s: float) -> list[Message]:
@@ -143,7 +141,7 @@ class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
 def fetch_high_watermarks(
     admin: AdminClient, topics: Iterable[str], partitions: list[int]
 ) -> dict[tuple[str, int], int]:
-    return _fetch_offsets(admin, topics, partitions, _LATEST)
+    return _fetch_offsets(admin, topics, partitions, LATEST)
 
 
 def _fetch_offsets(
@@ -162,21 +160,17 @@ def fetch_last_records(
     Reads all tails with one consumer, going further back where they hold no committed record. Raises Stopped if `stop`
     returns True.
     """
-    earliest = _fetch_offsets(admin, [topic], partitions, _EARLIEST)
-    ends = fetch_high_watermarks(admin, [topic], partitions)
+    earliest = _fetch_offsets(admin, [topic], partitions, EARLIEST)
+    ends = {partition: end for (_, partition), end in fetch_high_watermarks(admin, [topic], partitions).items()}
     searches = {
-        partition: iter_search_starts(Bounds(earliest[topic, partition], ends[topic, partition]))
-        for partition in partitions
+        partition: iter_search_starts(Bounds(earliest[topic, partition], ends[partition])) for partition in partitions
     }
     last_by_partition: dict[int, CommittedRecord] = {}
     reader = CommittedReader(config, topic)
     with closing(reader.consumer):
         while True:
-            starts = {
-                partition: next(search, -1)
-                for partition, search in searches.items()
-                if partition not in last_by_partition
-            }
+            remaining = [partition for partition in searches if partition not in last_by_partition]
+            starts = {partition: next(searches[partition], -1) for partition in remaining}  # -1: fully searched
             positions = {partition: start for partition, start in starts.items() if start >= 0}
             if not positions:
                 return last_by_partition
@@ -188,13 +182,11 @@ def fetch_last_records(
                 batch = reader.fetch()
                 last_by_partition.update({record.partition: record for record in batch.records})
                 positions.update(batch.next_offsets)
-                positions = {
-                    partition: offset for partition, offset in positions.items() if offset < ends[topic, partition]
-                }
+                positions = {partition: offset for partition, offset in positions.items() if offset < ends[partition]}
                 if time.monotonic() - waiting_since_s > _STALL_WARNING_S:
                     waiting_since_s = time.monotonic()
                     for partition in positions:
-                        _warn_stalled(reader, topic, partition, ends[topic, partition])
+                        _warn_stalled(reader, topic, partition, ends[partition])
 
 
 class KafkaHistory:
@@ -221,17 +213,17 @@ class KafkaHistory:
 
     def bounds(self, topic: str) -> Bounds:
         """Return the earliest offset and the high watermark (not the last stable offset)."""
-        return Bounds(self._fetch_offset(topic, _EARLIEST), self._fetch_offset(topic, _LATEST))
+        return Bounds(self._fetch_offset(topic, EARLIEST), self._fetch_offset(topic, LATEST))
 
     def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
         """Return the first offset at or after this timestamp, or the high watermark if there is none."""
-        latest = self._fetch_offset(topic, _LATEST)  # read first, so that records that arrive meanwhile are not lost
+        latest = self._fetch_offset(topic, LATEST)  # read first, so that records that arrive meanwhile are not lost
         offset = self._fetch_offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
         if offset >= 0:
             return offset
         # The broker searches only the first segment that reaches this timestamp. It finds nothing if that segment's
         # records were deleted but its file still exists, so check the first remaining record.
-        earliest = self._fetch_offset(topic, _EARLIEST)
+        earliest = self._fetch_offset(topic, EARLIEST)
         first = None
         if earliest:
             first = next(self.read(topic, earliest, self.fetch_stable_offset(topic)), None)
@@ -241,16 +233,14 @@ class KafkaHistory:
 
     def fetch_stable_offset(self, topic: str) -> int:
         """Return the last stable offset, up to which `read` never waits."""
-        return self._fetch_offset(topic, _LATEST, IsolationLevel.READ_COMMITTED)
+        return self._fetch_offset(topic, LATEST, IsolationLevel.READ_COMMITTED)
 
     def _fetch_offset(
         self, topic: str, spec: OffsetSpec, isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED
     ) -> int:
-        topic_partition = TopicPartition(topic, self._partition)
+        tp = TopicPartition(topic, self._partition)
         action = f"ask for the offsets of {topic}[{self._partition}]"
-        return list_offsets(action, self._admin, {topic_partition: spec}, isolation, self._response_timeout_s)[
-            topic_partition
-        ]
+        return list_offsets(action, self._admin, {tp: spec}, isolation, self._response_timeout_s)[tp]
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the committed records in [start, end), waiting for any open transactions in that range."""
@@ -270,9 +260,8 @@ class KafkaHistory:
         """Yield the keys and values in [start, end) in batches. Faster than `read` for millions of records."""
         with closing(self._read_batches(topic, start, end)) as batches:
             for messages in batches:
-                yield KeyValueBatch(
-                    _get_offset(messages[0]), [(message.key() or b"", message.value()) for message in messages]
-                )
+                pairs = [(message.key() or b"", message.value()) for message in messages]
+                yield KeyValueBatch(_get_offset(messages[0]), pairs)
 
     def _read_batches(self, topic: str, start: int, end: int) -> Generator[list[Message], None, None]:
         """Yield the messages in [start, end) in non-empty batches."""

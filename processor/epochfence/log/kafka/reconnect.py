@@ -28,6 +28,8 @@ log = Logger()
 
 _PROBE_INTERVAL_S = 5.0
 PROBE_TIMEOUT_S = 3.0
+PROBE_TOPIC = "__consumer_offsets"
+"""Naming one topic keeps a metadata response small. The client needs no permission on it."""
 _FETCH_GRACE_S = 10.0
 """Available records should arrive within this time, even during a leader election."""
 _DEAD_LEADER_BACKOFF_S = 30.0
@@ -77,20 +79,18 @@ class StallDetector:
         # If the consumer still reaches some broker, the cause may be a dead leader, which affects every client. In that
         # case a new consumer must reach all leaders to justify a replacement.
         reaches_cluster = _succeeds(partial(_probe_any_broker, consumer))
-        is_stalled = _succeeds_on_new_consumer(
-            config, partial(_fetch_stable_offsets, keys=positions) if reaches_cluster else _probe_any_broker
-        )
+        probe = partial(_fetch_stable_offsets, keys=positions) if reaches_cluster else _probe_any_broker
+        is_stalled = _succeeds_on_new_consumer(config, probe)
         self._next_probe_s = time.monotonic() + (_DEAD_LEADER_BACKOFF_S if reaches_cluster else _PROBE_INTERVAL_S)
-        if not is_stalled:
-            return None
-        return reason
+        return reason if is_stalled else None
 
     def _find_symptom(self, consumer: Consumer, positions: Mapping[TopicPartitionKey, int]) -> str | None:
         """Return a message if a lagging partition has not advanced since the last check, or an offset request fails."""
         stalled = [key for key, previous in self._lagging_positions.items() if positions.get(key) == previous]
         self._lagging_positions = {}
         if stalled:
-            return f"no record of {stalled[0][0]}[{stalled[0][1]}] has arrived, although there are more"
+            topic, partition = stalled[0]
+            return f"no record of {topic}[{partition}] has arrived, although there are more"
         try:
             ends = _fetch_stable_offsets(consumer, positions)
         except KafkaException as error:
@@ -105,10 +105,6 @@ class StallDetector:
     def on_process_suspended(self) -> None:
         """Skip the next progress check, since no position could advance while the process was suspended."""
         self._lagging_positions = {}
-
-
-PROBE_TOPIC = "__consumer_offsets"
-"""Naming one topic keeps a metadata response small. The client needs no permission on it."""
 
 
 def _probe_any_broker(consumer: Consumer) -> None:
@@ -210,8 +206,8 @@ class ReconnectingConsumer(ClientOwner):
         self._consumer.pause(partitions)
         keys = [(tp.topic, tp.partition) for tp in partitions]
         self._paused = self._paused.union(keys)
-        for tp in keys:
-            self._stall_detector.on_pause(tp)
+        for key in keys:
+            self._stall_detector.on_pause(key)
 
     def resume(self, partitions: list[TopicPartition]) -> None:
         self._consumer.resume(partitions)

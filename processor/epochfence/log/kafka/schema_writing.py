@@ -1,4 +1,4 @@
-"""Writes the topic `schemas`, which holds every Avro schema that was ever used, under its fingerprint.
+"""Write the `schemas` topic, which holds every Avro schema that was ever used, under its fingerprint.
 
 The key is the CRC-64-AVRO fingerprint of the schema's Parsing Canonical Form in 16 lower-case hex digits. The bytes are
 ordered as in Avro's single-object header (little-endian), so a reader can look up the eight bytes of a header in hex.

@@ -58,9 +58,8 @@ class TopicSchemaLookup:
         self._unknown_ids: set[int] = set()
         """Registry misses since the caller's last fetch."""
         url = settings.schema_registry_url
-        self._registry = (
-            Registry(url, is_past_deadline, log.warning, timeout_ms=int(LOOKUP_TIMEOUT_S * 1000)) if url else None
-        )
+        timeout_ms = int(LOOKUP_TIMEOUT_S * 1000)
+        self._registry = Registry(url, is_past_deadline, log.warning, timeout_ms=timeout_ms) if url else None
 
     def _is_past_deadline(self) -> bool:
         return time.monotonic() > self._deadline
@@ -96,12 +95,9 @@ class TopicSchemaLookup:
         self._next_offset = end
 
     def _fetch_topic_id(self) -> str:
-        futures = self._admin.describe_topics(TopicCollection([self._topic]), request_timeout=LOOKUP_TIMEOUT_S)
-        return str(
-            wait_for_response(
-                f"describe {self._topic}", futures[self._topic], format_describe_acl(self._topic)
-            ).topic_id
-        )
+        topic = self._topic
+        future = self._admin.describe_topics(TopicCollection([topic]), request_timeout=LOOKUP_TIMEOUT_S)[topic]
+        return str(wait_for_response(f"describe {topic}", future, format_describe_acl(topic)).topic_id)
 
     def by_registry_id(self, schema_id: int) -> str | None:
         """Return the schema's JSON text, or None if it is unknown or no registry is configured. Raises ClusterError."""

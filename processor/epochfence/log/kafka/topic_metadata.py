@@ -22,7 +22,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.topics import CALL_TOPICS, topic_name
+from epochfence.log.topics import CALL_TOPICS, DECISIONS, topic_name
 from epochfence.settings import Settings
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
@@ -98,31 +98,26 @@ def fetch_topic_metadata(
     Raises UsageError if a topic is missing or has too few partitions. Callers that act on decisions set `reject_copy`,
     which raises LogError if `decisions` was copied from another topic.
     """
-    # Indexes 0 to 3 are the input topics, 4 is `decisions`, and 5 is `epoch-table`.
     names = [topic_name(prefix, name) for name in CALL_TOPICS]
+    *input_topics, decisions_topic, table_topic = names
     descriptions = fetch_topic_descriptions(admin, names, grace_s, should_stop)
+    decisions = descriptions[CALL_TOPICS.index(DECISIONS)]
     ids = [str(topic.topic_id) for topic in descriptions]
-    resolver = PartitionCountResolver(admin, consumer_config, descriptions[4])
+    resolver = PartitionCountResolver(admin, consumer_config, decisions)
     if resolver.is_new_log:
-        require_topic_id(descriptions[4])
+        require_topic_id(decisions)
     if resolver.checkpoint is not None:
-        original_topic_id = resolver.checkpoint.topic_ids(names[4])[names[4]]
+        original_topic_id = resolver.checkpoint.topic_ids(decisions_topic)[decisions_topic]
         if reject_copy:
-            _reject_copied_decisions(descriptions[4], original_topic_id, resolver)
+            _reject_copied_decisions(decisions, original_topic_id, resolver)
         if original_topic_id == NO_TOPIC_ID:
             ids = [NO_TOPIC_ID] * len(ids)
     count = resolver.resolve(len(topic.partitions) for topic in descriptions)
     too_small = [f"{topic.name} has {len(topic.partitions)}" for topic in descriptions if len(topic.partitions) < count]
     if too_small:
         raise UsageError(f"the log has {count} partitions, but {', '.join(too_small)}: add the missing partitions")
-    return TopicFacts(
-        input_topics=tuple(names[:4]),
-        input_topic_ids=tuple(ids[:4]),
-        decisions_topic=names[4],
-        decisions_topic_id=ids[4],
-        table_topic=names[5],
-        partition_count=count,
-    )
+    *input_ids, decisions_id, _ = ids
+    return TopicFacts(tuple(input_topics), tuple(input_ids), decisions_topic, decisions_id, table_topic, count)
 
 
 def connect_and_fetch_metadata(settings: Settings, bootstrap: str) -> TopicFacts:

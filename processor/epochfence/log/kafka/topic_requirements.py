@@ -7,15 +7,8 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from epochfence.errors import UsageError
-from epochfence.log.topics import (
-    DECISIONS,
-    EPOCH_TABLE,
-    INPUT_TOPICS,
-    SCHEMAS,
-    TopicSpec,
-    load_topic_specs,
-    required_message_bytes,
-)
+from epochfence.log import topics
+from epochfence.log.topics import TopicSpec, load_topic_specs, required_message_bytes
 from epochfence.settings import Settings
 
 MESSAGE_LIMIT = "max.message.bytes"
@@ -42,10 +35,8 @@ class TopicRequirements:
         valid_names = sorted({name for spec in load_topic_specs().values() for name in spec.topic_config(1)})
         for name in settings.skip_topic_settings:
             if name not in valid_names:
-                suggestions = get_close_matches(name, valid_names, n=1)
-                advice = (
-                    f"did you mean {suggestions[0]}?" if suggestions else f"the topics set {', '.join(valid_names)}"
-                )
+                matches = get_close_matches(name, valid_names, n=1)
+                advice = f"did you mean {matches[0]}?" if matches else f"the topics set {', '.join(valid_names)}"
                 raise UsageError(f"skip_topic_settings: no topic sets {name}; {advice}")
         return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
 
@@ -72,16 +63,14 @@ class TopicRequirements:
         if setting == MESSAGE_LIMIT:
             return number >= required_message_bytes(self.max_body_bytes, spec.name)
         if setting in _UNLIMITED_RETENTION:
-            return (
-                number < 0
-                or number >= (_MIN_INPUT_RETENTION if spec.name in INPUT_TOPICS else _UNLIMITED_RETENTION)[setting]
-            )
+            minimums = _MIN_INPUT_RETENTION if spec.name in topics.INPUT_TOPICS else _UNLIMITED_RETENTION
+            return number < 0 or number >= minimums[setting]
         if setting == "delete.retention.ms":
             return number >= float(expected)
-        # A stricter value is fine as long as one replica can still fail.
-        if setting == "min.insync.replicas" and float(expected) < number < replication:
-            return True
-        return setting in TUNING_SETTINGS | {"min.insync.replicas"} and number == float(expected)
+        if setting == "min.insync.replicas":
+            # A stricter value is fine as long as one replica can still fail.
+            return number == float(expected) or float(expected) < number < replication
+        return setting in TUNING_SETTINGS and number == float(expected)
 
 
 def blocks_startup(name: str, attribute: str) -> bool:
@@ -91,9 +80,9 @@ def blocks_startup(name: str, attribute: str) -> bool:
     forever. `attribute` is a config name, `partitions`, or `topic` for a missing topic.
     """
     if attribute in _UNLIMITED_RETENTION:
-        return name == DECISIONS
+        return name == topics.DECISIONS
     if attribute == MESSAGE_LIMIT:
-        return name in (DECISIONS, EPOCH_TABLE)
+        return name in (topics.DECISIONS, topics.EPOCH_TABLE)
     if attribute in ("message.timestamp.type", "unclean.leader.election.enable"):
-        return name != SCHEMAS
+        return name != topics.SCHEMAS
     return attribute in ("topic", "partitions", "cleanup.policy")

@@ -37,30 +37,12 @@ from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirem
 from epochfence.log.topics import (
     CALL_TOPICS,
     DECISIONS,
-    EPOCH_TABLE,
-    INPUT_TOPICS,
     SCHEMAS,
     TopicSpec,
     load_outcomes_spec,
     load_topic_specs,
     topic_name,
 )
-
-__all__ = [
-    "CALL_TOPICS",
-    "DECISIONS",
-    "EPOCH_TABLE",
-    "INPUT_TOPICS",
-    "SCHEMAS",
-    "TopicComparison",
-    "TopicDifference",
-    "TopicSpec",
-    "apply_topics",
-    "check_topics",
-    "compare_topics",
-    "load_topic_specs",
-    "topic_name",
-]
 
 _FIX_CONFIG_HINT = "`epochfence topics apply --fix-config` sets it"
 _CREATE_HINT = "`epochfence topics apply` creates it; for the cluster's owner, run `epochfence topics print`"
@@ -174,10 +156,9 @@ def apply_topics(
         if name not in cluster.topics:
             replicas = replication or cluster.default_replication(spec)
             partition_count = log_partition_count if name in CALL_TOPICS else spec.partitions
-            if create_topic(admin, topic_name(prefix, name), spec, partition_count, replicas, requirements):
-                actions.append(
-                    f"created {topic_name(prefix, name)}: partitions {partition_count}, replication {replicas}"
-                )
+            topic = topic_name(prefix, name)
+            if create_topic(admin, topic, spec, partition_count, replicas, requirements):
+                actions.append(f"created {topic}: partitions {partition_count}, replication {replicas}")
     wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
     _wait_for_leaders(admin, prefix, bootstrap)
     if fix_config:
@@ -216,9 +197,8 @@ def validate_topic_creation(admin: AdminClient, prefix: str, bootstrap: str, req
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
             replicas = cluster.default_replication(spec)
-            create_topic(
-                admin, topic_name(prefix, name), spec, spec.partitions, replicas, requirements, validate_only=True
-            )
+            topic = topic_name(prefix, name)
+            create_topic(admin, topic, spec, spec.partitions, replicas, requirements, validate_only=True)
 
 
 def check_topics(
@@ -264,16 +244,10 @@ def compare_topics(
     comparison = _compare_settings(admin, prefix, cluster, requirements)
     differences += comparison.differences
     if SCHEMAS in cluster.topics:
-        differences += [
-            TopicDifference(
-                topic_name(prefix, SCHEMAS),
-                f"schema {name}",
-                f"there as {key}",
-                "missing",
-                "`epochfence run` or `epochfence topics apply` writes it",
-            )
-            for key, name in find_missing_schemas(admin, reader_config, topic_name(prefix, SCHEMAS)).items()
-        ]
+        schemas_topic = topic_name(prefix, SCHEMAS)
+        remedy = "`epochfence run` or `epochfence topics apply` writes it"
+        for key, name in find_missing_schemas(admin, reader_config, schemas_topic).items():
+            differences.append(TopicDifference(schemas_topic, f"schema {name}", f"there as {key}", "missing", remedy))
     counts = {topic_name(prefix, name): cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics}
     expanded = {topic: count for topic, count in counts.items() if pinned is not None and count > pinned}
     return replace(comparison, differences=differences, pinned_count=pinned, expanded_topics=expanded)
@@ -305,11 +279,13 @@ def _fetch_pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cl
     decisions = cluster.topics.get(DECISIONS)
     # If the log is incomplete or a leader is down, estimate the count from the smallest topic. Checks must work in
     # those states too, and no event is routed with this value.
-    if decisions is None or SCHEMAS not in cluster.topics:
-        return min(counts, default=None)
-    if any(partition.leader is None for partition in decisions.partitions):
+    if decisions is None or SCHEMAS not in cluster.topics or not _has_all_leaders(decisions):
         return min(counts, default=None)
     return PartitionCountResolver(admin, reader_config, decisions).resolve(counts)
+
+
+def _has_all_leaders(topic: TopicDescription) -> bool:
+    return all(partition.leader is not None for partition in topic.partitions)
 
 
 def _choose_partition_count(pinned: int | None, requested: int | None) -> int:
@@ -367,11 +343,7 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, bootstrap: str) -> None:
     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     while True:
         topics = _describe_cluster(admin, prefix, bootstrap).topics
-        ready = all(
-            name in topics and all(partition.leader is not None for partition in topics[name].partitions)
-            for name in load_topic_specs()
-        )
-        if ready:
+        if all(name in topics and _has_all_leaders(topics[name]) for name in load_topic_specs()):
             return
         if time.monotonic() > deadline:
             raise no_response_error("use the topics", "not every partition has a leader")
@@ -403,18 +375,14 @@ def _compare_replication(cluster: _ClusterTopics, prefix: str, requested: int | 
     for name in cluster.topics:
         minimum = requested or cluster.default_replication(load_topic_specs()[name])
         replicas = cluster.replication(name)
-        if replicas == requested or (requested is None and replicas >= minimum and replicas != 2):
+        if replicas == 2:  # either safe or available, but not both
+            minimum = max(minimum, 3)
+        is_acceptable = replicas >= minimum if requested is None else replicas == requested
+        if is_acceptable:
             continue
-        expected = str(requested) if requested else f"{max(minimum, 3) if replicas == 2 else minimum} or more"
-        differences.append(
-            TopicDifference(
-                topic_name(prefix, name),
-                "replication",
-                expected,
-                str(replicas),
-                "Kafka's kafka-reassign-partitions changes it",
-            )
-        )
+        expected = str(requested) if requested else f"{minimum} or more"
+        remedy = "Kafka's kafka-reassign-partitions changes it"
+        differences.append(TopicDifference(topic_name(prefix, name), "replication", expected, str(replicas), remedy))
     return differences
 
 
@@ -430,15 +398,12 @@ def _compare_settings(
         topic = resource.name
         entries = {}
         if not any(failed_with(future, code) for code in _UNSUPPORTED_CODES):
-            entries = wait_for_response(
-                f"read the settings of {topic}", future, f"DESCRIBE_CONFIGS on the topic {topic}"
-            )
+            required_acl = f"DESCRIBE_CONFIGS on the topic {topic}"
+            entries = wait_for_response(f"read the settings of {topic}", future, required_acl)
         spec = load_topic_specs()[names[topic]]
         replicas = cluster.replication(names[topic])
         for setting, expected in spec.topic_config(replicas).items():
-            value = None
-            if setting in entries:
-                value = entries[setting].value
+            value = entries[setting].value if setting in entries else None
             if value is None:
                 if setting not in requirements.skipped:
                     comparison.hidden_settings.setdefault(setting, []).append(topic)
@@ -460,7 +425,7 @@ def _fix_config(admin: AdminClient, brokers: list[int], comparison: TopicCompari
     expected = {topic: dict(settings) for topic, settings in comparison.accepted_settings.items()}
     for difference in comparison.differences:
         if not difference.remedy.startswith(_FIX_CONFIG_HINT):
-            continue
+            continue  # listed in skip_topic_settings, and so left to the cluster's owner
         entry = ConfigEntry(difference.what, difference.expected, incremental_operation=AlterConfigOpType.SET)
         resource = ConfigResource(ResourceType.TOPIC, difference.topic, incremental_configs=[entry])
         future = admin.incremental_alter_configs([resource], request_timeout=RESPONSE_TIMEOUT_S)[resource]
