@@ -223,9 +223,9 @@ def _recv_exactly(connection: socket.socket, size: int) -> bytes:
 def _parse_bootstrap_servers(config: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
     """Yield (host, port) for each `[protocol://]host[:port]` entry."""
     for server in str(config["bootstrap.servers"]).split(","):
-        host, _, port = server.strip().rpartition("://")[2].rpartition(":")
+        address = server.strip().rpartition("://")[2]
+        host, _, port = address.rpartition(":")
         if port.isdigit():
             yield host.strip("[]"), int(port)
-        elif port:
-            # Without a colon, rpartition leaves the host name in `port`.
-            yield port, _DEFAULT_PORT
+        elif port:  # there is none, so this is the end of the host
+            yield address.strip("[]"), _DEFAULT_PORT
