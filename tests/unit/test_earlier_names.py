@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 
 import epochfence
+from epochfence.compat.former_names import FORMER_NAMES, get_former_names
 from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
 
 pytestmark = pytest.mark.filterwarnings("ignore:epochfence.*:DeprecationWarning")
@@ -117,14 +118,14 @@ def test_a_star_import_of_an_earlier_module_gives_its_names() -> None:
 
 def test_a_patch_of_an_earlier_module_reaches_the_code(monkeypatch) -> None:
     today = import_module("epochfence.clients.connections.opening")
-    before = today.in_thread
+    before = today.run_in_thread
     with monkeypatch.context() as patch:
         patch.setattr("epochfence.clients.log_connection.in_thread", "patched")
-        assert today.in_thread == "patched"
-    assert today.in_thread is before
+        assert today.run_in_thread == "patched"
+    assert today.run_in_thread is before
     with mock.patch("epochfence.clients.log_connection.in_thread", "patched"):
-        assert today.in_thread == "patched"
-    assert today.in_thread is before
+        assert today.run_in_thread == "patched"
+    assert today.run_in_thread is before
 
 
 def test_an_earlier_module_runs_with_python_m(monkeypatch, capsys) -> None:
@@ -143,6 +144,16 @@ def test_each_renamed_value_has_its_earlier_name_too() -> None:
         return getattr(import_module(f"epochfence.{module}"), name) is attrgetter(RENAMED[earlier])(today)
 
     assert [earlier for earlier in RENAMED if not is_the_same(earlier)] == []
+
+
+@pytest.mark.parametrize("path", FORMER_NAMES)
+def test_each_former_name_resolves_through_an_old_path(path: str) -> None:
+    module = import_module(f"epochfence.{path}")
+    for former, current in get_former_names(module).items():
+        old_paths = [old for old, new in MOVED.items() if ELSEWHERE.get(f"{old}.{former}", new) == path]
+        assert old_paths, f"no old path leads to {former}"
+        for old_path in old_paths:
+            assert getattr(import_module(f"epochfence.{old_path}"), former) is getattr(module, current), old_path
 
 
 @pytest.mark.parametrize("name", RENAMED_IN_PLACE)

@@ -305,7 +305,7 @@ class _Consumer(_Client):
     def unassign(self):
         self.assign([])
 
-    def take(self, most, patience_s):
+    def poll_batch(self, most, patience_s):
         """The messages of the first partition that has any."""
         name = self._places[0].topic
         try:

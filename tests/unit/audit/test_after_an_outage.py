@@ -117,5 +117,8 @@ def test_the_overview_tells_an_operator_from_an_undo(archive):
         archive.say(compensation(2, event_id=signed, execution_id=why.value, **escalate(archive, why.name)))
 
     groups = merge_other_problems(make_report(archive).groups)
-    assert {group.example for group in groups if group.reason.endswith("closed by an operator")} == {"BY_HAND", "KEPT"}
+    assert {group.example for group in groups if group.reason.endswith("closed by an operator")} == {
+        "UNDONE_BY_HAND",
+        "KEPT",
+    }
     assert len(groups) == 3

@@ -135,4 +135,4 @@ async def test_a_bounded_close_raises_an_error_that_comes_in_time(fleet, monkeyp
     parts.push_async_callback(replace(FAILS, takes=takes).play)
     (end,) = await asyncio.gather(bounded_close.close_within(5, parts, replica.calls, monitor), return_exceptions=True)
     assert (isinstance(end, ConnectionError), now()) == (is_in_time, about(min(takes, 5)))
-    assert monitor.note_close_timeout.called is not is_in_time
+    assert monitor.log_close_timeout.called is not is_in_time

@@ -47,7 +47,7 @@ def facts_of(*calls, **facts):
     """Unless `facts` say otherwise, the calls have no inner calls, and no undo has begun."""
     usual = {
         "calls": {found.call.call_id: found for found in calls},
-        "inner_calls": {found.lineage: [] for found in calls},
+        "nested_calls": {found.lineage: [] for found in calls},
         "is_closed": {found.lineage: False for found in calls},
     }
     return PlanInputs(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
@@ -139,7 +139,7 @@ def test_no_order_is_promised_for_a_shared_call_and_its_inner_calls(was_shared, 
         (call("o", has_undo=False), {}, {"o": Blocker(NotUndoneReason.NO_UNDO)}),
         (call("o", Compensating("", 1, 2), has_undo=False), {}, {"i": None, "o": None}),
         (call("o", ASKED), {}, {"i": None}),
-        (call("o", ASKED), {"continued_by": {"o@1": call("next")}}, {}),
+        (call("o", ASKED), {"resumed_by": {"o@1": call("next")}}, {}),
         (call("o", replace(ASKED, unsettled=True)), {}, {"i": None, "o": None}),
         (call("o", lineage="first@1"), {}, {"o": None}),
     ],
@@ -165,7 +165,7 @@ def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, 
         (rollback(i=1), {"calls": {"i": call("i", ASKED, outer="k")}}, {}),
         (
             rollback(i=1),
-            {"calls": {"o": call("o", ASKED)}, "continued_by": {"o@1": call("k", key="k")}},
+            {"calls": {"o": call("o", ASKED)}, "resumed_by": {"o@1": call("k", key="k")}},
             {"i": PART_OF_K},
         ),
     ],
@@ -251,11 +251,11 @@ def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, stat
 @pytest.mark.parametrize(
     ("found", "holds", "reasons"),
     [
-        (call("k", key="k"), HoldState({OPENER, HOLDER}), ["HELD_BY_ITS_OPENER"]),
+        (call("k", key="k"), HoldState({OPENER, HOLDER}), ["HELD_BY_OPENER"]),
         (call("k", key="k"), HoldState({HOLDER}), ["HELD"]),
         (call("k", key="k"), HoldState(is_undo_forced=True), []),
         (call("k", key="k", has_undo=False), None, ["NO_UNDO"]),
-        (call("k", KEPT, key="k"), HoldState(), ["KEPT_BY_A_PERSON"]),
+        (call("k", KEPT, key="k"), HoldState(), ["KEPT_BY_OPERATOR"]),
         (call("k", ASKED, key="k"), HoldState(), []),
         (call("k", KEPT), None, []),
     ],

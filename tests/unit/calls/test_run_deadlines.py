@@ -19,7 +19,7 @@ def open_run(outer=None, record=lambda _: None, **options):
     return run
 
 
-@pytest.mark.parametrize("end", ["is_given_up", "has_ended"])
+@pytest.mark.parametrize("end", ["is_aborted", "has_ended"])
 @pytest.mark.parametrize("depth", range(3))
 @scenario
 async def test_no_call_opens_within_a_run_that_is_over_at_any_depth(fleet, depth, end):
@@ -36,15 +36,15 @@ async def test_no_call_opens_within_a_run_that_is_over_at_any_depth(fleet, depth
 @pytest.mark.parametrize(
     ("events", "phase"),
     [
-        ("GIVEN_UP ENTERED", "NOT_STARTED"),
-        ("REFUSED ENTERED", "NOT_STARTED"),
-        ("ENTERED GIVEN_UP RETURNED", "ANSWERED"),
-        ("ENTERED GIVEN_UP REFUSED", "NO_EFFECT"),
-        ("ENTERED RAISED", "IN_DOUBT"),
-        ("ENTERED LOST RETURNED", "ANSWERED"),
-        ("ENTERED LOST REFUSED", "NO_EFFECT"),
-        ("ENTERED LOST RAISED", "IN_DOUBT"),
-        ("ENTERED LOST GIVEN_UP RETURNED", "IN_DOUBT"),
+        ("ABORTED PREPARED", "NOT_STARTED"),
+        ("REFUSED PREPARED", "NOT_STARTED"),
+        ("PREPARED ABORTED RETURNED", "SUCCEEDED"),
+        ("PREPARED ABORTED REFUSED", "NO_EFFECT"),
+        ("PREPARED RAISED", "IN_DOUBT"),
+        ("PREPARED RESULT_LOST RETURNED", "SUCCEEDED"),
+        ("PREPARED RESULT_LOST REFUSED", "NO_EFFECT"),
+        ("PREPARED RESULT_LOST RAISED", "IN_DOUBT"),
+        ("PREPARED RESULT_LOST ABORTED RETURNED", "IN_DOUBT"),
     ],
 )
 @scenario
@@ -52,7 +52,7 @@ async def test_a_run_stays_given_up_whatever_its_tool_does(fleet, events, phase)
     run = open_run()
     for event in events.split():
         run.apply(RunEvent[event])
-    assert (run.phase, run.is_late) == (RunPhase[phase], "GIVEN_UP" in events)
+    assert (run.phase, run.is_late) == (RunPhase[phase], "ABORTED" in events)
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,9 @@ async def test_a_run_stays_given_up_whatever_its_tool_does(fleet, events, phase)
     [
         ("undo", 9, None, False, 2),
         ("undo", 10, None, True, 0),
-        ("undo", 0, "is_given_up", True, 0),
+        ("undo", 0, "is_aborted", True, 0),
         ("finish", 11, None, False, 2),
-        ("finish", 0, "is_given_up", True, 0),
+        ("finish", 0, "is_aborted", True, 0),
         ("finish", 0, "is_closed", True, 2),
     ],
 )

@@ -174,7 +174,7 @@ async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(sh
     """It asks when the rollback has found no other holder, or at the last step before the undo opens."""
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
-    owner, name = (HoldsLedger, "_read") if moment == "before" else (RollbackExecutor, "_tell_conversations")
+    owner, name = (HoldsLedger, "_read") if moment == "before" else (RollbackExecutor, "_notify_conversations")
     step, asked = getattr(owner, name), []
 
     async def then_ask(*arguments):

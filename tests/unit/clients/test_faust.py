@@ -144,7 +144,7 @@ class Reading:
         self.app = app()
         self.place = TP(decisions_topic(self.app, SETTINGS).get_topic_name(), 0)
         self.consumer = self.app.consumer
-        self.kafka = self.consumer._thread = AsyncMock(seek=Mock(), fetched_to={})
+        self.kafka = self.consumer._thread = AsyncMock(seek=Mock(), fetch_positions={})
         self.kafka.seek_to_committed.return_value = {self.place: None}
         self.kafka.earliest_offsets.return_value = {self.place: 0}
 

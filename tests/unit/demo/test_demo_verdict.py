@@ -43,7 +43,7 @@ def test_a_naive_half_that_shows_no_ghost_proves_nothing(evidence: DemoEvidence,
     assert not replace(evidence, naive=naive).is_proven
 
 
-@pytest.mark.parametrize("change", [{"late": GHOST}, {"late": HELD}, {"in_time": RELEASED}])
+@pytest.mark.parametrize("change", [{"late": GHOST}, {"late": HELD}, {"on_time": RELEASED}])
 def test_a_world_that_disagrees_is_no_proof(evidence: DemoEvidence, change: dict[str, SeatSnapshot]) -> None:
     assert not replace(evidence, **change).is_proven
 

@@ -18,7 +18,7 @@ class Stuck:
 
 transactions = Transactions(lambda config: Stuck(), {}, 2_000)
 transactions.produce("decisions", 0, b"key", b"value")
-transactions.hurry(0.1)
+transactions.set_deadline(0.1)
 transactions.commit([], None)
 """
 

@@ -55,13 +55,13 @@ def the_processor_says(code: int) -> EpochfenceError | None:
 def a_start_says(code: int) -> EpochfenceError | None:
     """It reads three offsets and is told the error before the end."""
     admin: Any = None
-    consumer = mock.Mock(take=mock.Mock(side_effect=[[Told(code)], [Told(KafkaError._PARTITION_EOF)]]))
+    consumer = mock.Mock(poll_batch=mock.Mock(side_effect=[[Told(code)], [Told(KafkaError._PARTITION_EOF)]]))
     try:
         with mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=consumer):
             assert list(KafkaHistory(0, admin, {}).read("decisions", 4, 7)) == []
     except EpochfenceError as error:
         return error
-    assert consumer.take.call_count == 2, "the end of the log was not told yet"
+    assert consumer.poll_batch.call_count == 2, "the end of the log was not told yet"
     return None
 
 

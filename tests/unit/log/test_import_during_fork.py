@@ -13,7 +13,7 @@ MODULE = "epochfence.log.file.sqlite_fork_lock"
 os.register_at_fork(before=lambda: import_module(MODULE))
 for _ in range(2):
     subprocess.run(["true"], preexec_fn=lambda: None)
-    with import_module(MODULE).sqlite_use:
+    with import_module(MODULE).sqlite_fork_guard:
         print("used")
 """
 

@@ -49,7 +49,9 @@ def test_a_topic_that_was_there_is_waited_for_a_minute(says: Any, monkeypatch: p
 
 def a_reader_reaches_the_end() -> None:
     end = mock.Mock(error=lambda: KafkaError(KafkaError._PARTITION_EOF), partition=lambda: 0, offset=lambda: 7)
-    with mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=mock.Mock(take=lambda *_: [end])):
+    with mock.patch(
+        "epochfence.log.kafka.reader.ReconnectingConsumer", return_value=mock.Mock(poll_batch=lambda *_: [end])
+    ):
         CommittedReader({}, "results").poll_batch(1, 0.0)
 
 

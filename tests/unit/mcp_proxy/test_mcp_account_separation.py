@@ -36,7 +36,9 @@ def jwt(user, expires):
 def differences(config, *greetings):
     server = ServerConfig(name="store", **({} if "url" in config else {"command": ["store"]}), **config)
     one, other = (identify_account(server, greeting) for greeting in greetings)
-    return " ".join(part for part in ("name", "environment", "lasting") if getattr(one, part) != getattr(other, part))
+    return " ".join(
+        part for part in ("name", "environment", "stable_name") if getattr(one, part) != getattr(other, part)
+    )
 
 
 @pytest.mark.parametrize(
@@ -44,11 +46,11 @@ def differences(config, *greetings):
     [
         ({}, "TOKEN", "ab", "name environment"),
         ({}, "TOKEN", [jwt("ada", 1), jwt("ada", 2)], ""),
-        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "name environment lasting"),
+        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "name environment stable_name"),
         ({}, "DB_URL", ["pg://ada:a@db", "pg://ada:b@db"], "name environment"),
-        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "name environment lasting"),
+        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "name environment stable_name"),
         ({}, "PIP_INDEX_URL", "ab", "environment"),
-        ({"account": ["TOKEN"]}, "TOKEN", "ab", "name environment lasting"),
+        ({"account": ["TOKEN"]}, "TOKEN", "ab", "name environment stable_name"),
         ({"account": ["TEAM"]}, "TOKEN", "ab", ""),
         ({"account": []}, "TOKEN", "ab", ""),
         (BY_HEADER, "TOKEN", "ab", "name environment"),
@@ -68,7 +70,7 @@ def test_another_directory_may_be_another_account():
 def test_users_who_have_signed_in_stay_apart(config):
     assert (
         differences(config, Handshake({}, ".", user="ada"), Handshake({}, ".", user="bob"))
-        == "name environment lasting"
+        == "name environment stable_name"
     )
 
 
@@ -104,7 +106,7 @@ async def test_the_newest_16_accounts_of_a_key_are_checked(proxy, others, told):
     async def enter(log, *accounts):
         name = "accounts/" + call_ids.for_business_key("store/put", '"k"', "0")
         for account in accounts:
-            await log.append(name, {"account": account, "lasting": account, "by": None})
+            await log.append(name, {"account": account, "stable_name": account, "by": None})
 
     await (await proxy.start(ONCE)).call("put", key="k", value="of another account")
     client = proxy.client(OLD)

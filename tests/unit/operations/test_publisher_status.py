@@ -190,9 +190,9 @@ def test_an_empty_address_serves_nothing(status, monkeypatch):
 def test_the_ends_are_asked_for_again_after_any_failure(clock, monkeypatch, error):
     status = module.PublisherStatus()
     clients = Mock()
-    clients.lasting_admin.side_effect = [error, "admin"]
-    clients.stable_offsets.side_effect = [error, {("decisions", 0): 5}, error]
-    for name in ("lasting_admin", "stable_offsets", "close_admin"):
+    clients.create_reconnecting_admin.side_effect = [error, "admin"]
+    clients.fetch_stable_offsets.side_effect = [error, {("decisions", 0): 5}, error]
+    for name in ("create_reconnecting_admin", "fetch_stable_offsets", "close_admin"):
         monkeypatch.setattr(module, name, getattr(clients, name))
 
     def rounds():

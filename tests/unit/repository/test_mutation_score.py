@@ -7,9 +7,9 @@ import pytest
 from tests.support.runner import mutation
 
 RESULTS = """
-    epochfence.protocol.fold.x_first_row__mutmut_1: killed
-    epochfence.protocol.fold.x_first_row__mutmut_2: survived
-    epochfence.protocol.fold.x_first_row__mutmut_3: timeout
+    epochfence.protocol.fold.x_match_row__mutmut_1: killed
+    epochfence.protocol.fold.x_match_row__mutmut_2: survived
+    epochfence.protocol.fold.x_match_row__mutmut_3: timeout
     epochfence.protocol.records.x__copier__mutmut_1: survived
     epochfence.protocol.records.x__copier__mutmut_2: no tests
     epochfence.protocol.fold.x_fold__mutmut_1: not checked
@@ -25,8 +25,8 @@ def test_survivors_are_told_and_those_with_a_reason_are_counted(
     monkeypatch.setattr(mutation, "EXPLAINED", dict.fromkeys(COPIERS, "runs at import"))
     assert mutation.told(RESULTS.splitlines()) == 1
     assert capsys.readouterr().out.splitlines() == [
-        "epochfence.protocol.fold.x_first_row__mutmut_2: survived",
-        "    -> of epochfence.protocol.fold.x_first_row__mutmut_2",
+        "epochfence.protocol.fold.x_match_row__mutmut_2: survived",
+        "    -> of epochfence.protocol.fold.x_match_row__mutmut_2",
         "5 mutants, 2 killed, 2 explained, 1 survive",
     ]
     good = [line for line in RESULTS.splitlines() if "mutmut_2: survived" not in line]

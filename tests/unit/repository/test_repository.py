@@ -29,7 +29,7 @@ SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
 FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
-BELOW = {"compat", "stories", "call_view", "wire", "protocol", *FOUNDATION}
+BELOW = {"compat", "stories", "wire", "protocol", *FOUNDATION}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
 ARROWS = {
@@ -41,23 +41,22 @@ ARROWS = {
     "settings": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "system", "text"},
-    "call_view": {"protocol", "errors"},
-    "stories": {"call_view", "protocol", "errors", "text", "wire"},
+    "stories": {"protocol", "errors", "text", "wire"},
     "log": BELOW,
     "replay": {"log", *BELOW},
     "broker": {"log", *FOUNDATION},
     "engine": {"replay", "log", *BELOW},
     "simulation": BELOW,
     "audit": READERS,
+    "audit.console": READERS,
     "clients": {"log", *BELOW},
     "operations": {"clients", "engine", *READERS},
     "calls": {"clients", "log", *BELOW},
     "agents": {"calls", "clients", "audit", "log", *BELOW},
     "mcp_proxy": {"agents", "calls", "operations", "clients", "broker", "log", *BELOW},
-    "console": {"calls", "operations", "clients", "broker", *READERS},
     "demo": {"clients", "engine", "broker", *READERS},
     "testing": {"agents", "calls", "clients", "engine", "broker", *READERS},
-    "cli": {"agents", "mcp_proxy", "calls", "console", "demo", "operations", "clients", "engine", "broker", *READERS},
+    "cli": {"agents", "mcp_proxy", "calls", "demo", "operations", "clients", "engine", "broker", *READERS},
     "__init__": {"agents", "clients", "compat", "public"},
     "compat": {"protocol", "errors", "system", "text"},
     "__main__": {"cli"},
@@ -98,8 +97,8 @@ THIRD_PARTY = {
     "calls": {"pydantic", "pydantic_core"},
     # pydantic: the config of `epochfence mcp`. The others: only for HTTP (`epochfence[mcp-http]`).
     "mcp_proxy": {"httpx2", "mcp", "mcp_types", "pydantic", "starlette", "uvicorn"},
+    "audit.console": {"starlette", "uvicorn"},
     # kafka: as in broker.
-    "console": {"starlette", "uvicorn"},
     # yaml: the resources of Strimzi. fastavro, pydantic: the records and the store of `publish`.
     "operations": {"confluent_kafka", "fastavro", "kafka", "prometheus_client", "pydantic", "pydantic_core", "yaml"},
     "demo": {"confluent_kafka", "rich"},
@@ -133,6 +132,8 @@ def package_of(path: Path) -> str:
     parts = path.relative_to(PACKAGE).parts
     if parts[0] == "compat" and len(parts) > 2:
         return parts[1]
+    if parts[:2] == ("audit", "console"):
+        return "audit.console"
     return parts[0].removesuffix(".py")
 
 
@@ -191,6 +192,17 @@ def test_a_folder_of_compat_serves_only_the_package_with_its_name() -> None:
                 assert package_of(modules[imported]) in ("compat", package_of(path)), name_of(path)
 
 
+def test_only_the_cli_imports_the_console() -> None:
+    """The rest of audit/ must work without a web server installed."""
+    modules = set(map(module_of, MODULES))
+
+    def find_forbidden(path: Path) -> set[str]:
+        return {module for module in own_imports_of(path, modules) if module.startswith("epochfence.audit.console")}
+
+    others = [path for path in MODULES if package_of(path) not in ("cli", "audit.console")]
+    assert list_offenders(others, find_forbidden) == {}
+
+
 def module_of(path: Path) -> str:
     return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
 
@@ -219,7 +231,7 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
         "log.sealed_range",  # reads a range of one partition
         "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones
-        "engine.recovery_at_start",  # searches backwards for the last checkpoint
+        "engine.startup_recovery",  # searches backwards for the last checkpoint
         "clients.faust_progress",  # Faust fetches the records
         "simulation.seal_model",  # checks the rule itself
     }
@@ -427,6 +439,6 @@ def test_no_path_of_anybodys_machine_is_in_the_repository() -> None:
 
 
 def test_no_text_installs_the_project_from_a_package_index() -> None:
-    """The project is on no index. `pip install '.[sql]'` in the checkout works, and `errors.install_command`."""
+    """The project is on no index. `pip install '.[sql]'` in the checkout works, and `errors.format_install_command`."""
     by_name = re.compile(r"(?i:install|uv add|uvx) +[`'\"]*epochfence(?:\[[^]]*\](?! @)|[`'\"]* *$)", re.MULTILINE)
     assert [name for name, text in tracked_texts() if by_name.search(text)] == []
