@@ -13,6 +13,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.clients import Planner
+from tests.support.logs.raw_ledgers import read_raw_entries
 from tests.support.logs.shared_calls import book, by_row, give_up, previewed
 from tests.support.logs.shop import scene
 
@@ -75,9 +76,7 @@ async def test_a_keyed_tool_that_stays_for_another_transaction_keeps_its_inner_c
     report = await fence.rollback("trip")
     assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "around"}, {"a": 1})
     log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
-    assert not [
-        one for one in await log.read_records(await log.fetch_head("conversation/trip")) if "taken_back" in one.fields
-    ]
+    assert not [one for one in await read_raw_entries(log, "conversation/trip") if "taken_back" in one]
     assert ((await fence.rollback("other")).not_undone, shop.changed) == ([], {})
     assert ((await fence.rollback("trip")).not_undone, shop.undone) == ([], ["a"])
 

@@ -11,6 +11,7 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.accounts import identify_account
 from epochfence.mcp_proxy.transport.servers import Handshake
 from epochfence.mcp_proxy.transport.session import Account
+from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 from tests.support.mcp_peers.fenced_store import DELETE
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import (
@@ -104,9 +105,9 @@ async def test_a_declared_account_shares_its_answers_between_environments(proxy)
 @with_proxy
 async def test_the_newest_16_accounts_of_a_key_are_checked(proxy, others, told):
     async def enter(log, *accounts):
-        name = "accounts/" + call_ids.for_business_key("store/put", '"k"', "0")
+        ledger = log.ledger(accounts_ledger(call_ids.for_business_key("store/put", '"k"', "0")))
         for account in accounts:
-            await log.append(name, {"account": account, "stable_name": account, "by": None})
+            await ledger.append(AccountEntry(account, account, None))
 
     await (await proxy.start(ONCE)).call("put", key="k", value="of another account")
     client = proxy.client(OLD)
