@@ -26,12 +26,10 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_res
 from epochfence.log.kafka.propagation import wait_until_propagated
 from epochfence.log.topics import Role
 
-_RESOURCE_TYPE_NAMES = {
-    TOPIC: (ResourceType.TOPIC, "--topic", "topic"),
-    GROUP: (ResourceType.GROUP, "--group", "group"),
-    TRANSACTIONAL_ID: (ResourceType.TRANSACTIONAL_ID, "--transactional-id", "transactionalId"),
-}
-"""Each resource type's name in (librdkafka, kafka-acls, Strimzi)."""
+# Each resource type's name in the admin API, kafka-acls and Strimzi.
+_ADMIN_TYPES = {TOPIC: ResourceType.TOPIC, GROUP: ResourceType.GROUP, TRANSACTIONAL_ID: ResourceType.TRANSACTIONAL_ID}
+_CLI_FLAGS = {TOPIC: "--topic", GROUP: "--group", TRANSACTIONAL_ID: "--transactional-id"}
+_STRIMZI_TYPES = {TOPIC: "topic", GROUP: "group", TRANSACTIONAL_ID: "transactionalId"}
 _STRIMZI_PRINCIPAL = re.compile(r"User:(?P<certificate>CN=)?(?P<name>[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?)")
 
 
@@ -46,7 +44,7 @@ class Grant(NamedTuple):
         return {
             "role": self.role,
             "principal": self.principal,
-            "resource_type": _RESOURCE_TYPE_NAMES[self.acl.resource_type][0].name,
+            "resource_type": _ADMIN_TYPES[self.acl.resource_type].name,
             "resource_name": self.acl.name,
             "pattern_type": "PREFIXED" if self.acl.prefixed else "LITERAL",
             "operation": self.acl.operation,
@@ -111,53 +109,46 @@ def format_acl_commands(
         operations_by_resource = _group_by_resource(principal_grants)
         yield f"# {role}: {ROLES[role]}"
         names_by_rule: dict[tuple[str, bool, tuple[str, ...]], list[str]] = {}
-        for resource, resource_operations in operations_by_resource.items():
-            names_by_rule.setdefault(
-                (resource.resource_type, resource.prefixed, tuple(resource_operations)), []
-            ).append(resource.name)
+        for resource, operations in operations_by_resource.items():
+            rule = resource.resource_type, resource.prefixed, tuple(operations)
+            names_by_rule.setdefault(rule, []).append(resource.name)
         for (kind, prefixed, shared_operations), names in names_by_rule.items():
             argv = [*base_argv, "--add", "--allow-principal", principal]
             argv += [arg for operation in shared_operations for arg in ("--operation", _to_camel_case(operation))]
             if prefixed:
                 argv += ["--resource-pattern-type", "prefixed"]
-            argv += [arg for name in names for arg in (_RESOURCE_TYPE_NAMES[kind][1], name)]
+            argv += [arg for name in names for arg in (_CLI_FLAGS[kind], name)]
             yield shlex.join(argv)
 
 
 def format_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
     """Return YAML KafkaUser resources in Strimzi's `v1` API (Strimzi 0.49 and newer)."""
-    users = []
-    for principal in dict.fromkeys(grant.principal for grant in grants):
-        match = _STRIMZI_PRINCIPAL.fullmatch(principal)
-        if match is None:
-            raise UsageError(
-                f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a "
-                "certificate. A name has small letters, digits, `-` and `.`"
-            )
-        operations_by_resource = _group_by_resource(grant for grant in grants if grant.principal == principal)
-        rules = [
-            {
-                "resource": {
-                    "type": _RESOURCE_TYPE_NAMES[resource.resource_type][2],
-                    "name": resource.name,
-                    "patternType": "prefix" if resource.prefixed else "literal",
-                },
-                "operations": [_to_camel_case(operation) for operation in resource_operations],
-            }
-            for resource, resource_operations in operations_by_resource.items()
-        ]
-        users.append(
-            {
-                "apiVersion": "kafka.strimzi.io/v1",
-                "kind": "KafkaUser",
-                "metadata": {"name": match["name"], "labels": {"strimzi.io/cluster": cluster}},
-                "spec": {
-                    "authentication": {"type": "tls" if match["certificate"] else "scram-sha-512"},
-                    "authorization": {"type": "simple", "acls": rules},
-                },
-            }
-        )
+    principals = dict.fromkeys(grant.principal for grant in grants)
+    users = [_build_strimzi_user(principal, grants, cluster) for principal in principals]
     return yaml.safe_dump_all(users, sort_keys=False, explicit_start=True)
+
+
+def _build_strimzi_user(principal: str, grants: Sequence[Grant], cluster: str) -> dict[str, Any]:
+    match = _STRIMZI_PRINCIPAL.fullmatch(principal)
+    if match is None:
+        raise UsageError(
+            f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a "
+            "certificate. A name has small letters, digits, `-` and `.`"
+        )
+    rules = []
+    for acl, operations in _group_by_resource(grant for grant in grants if grant.principal == principal).items():
+        pattern = "prefix" if acl.prefixed else "literal"
+        resource = {"type": _STRIMZI_TYPES[acl.resource_type], "name": acl.name, "patternType": pattern}
+        rules.append({"resource": resource, "operations": [_to_camel_case(operation) for operation in operations]})
+    return {
+        "apiVersion": "kafka.strimzi.io/v1",
+        "kind": "KafkaUser",
+        "metadata": {"name": match["name"], "labels": {"strimzi.io/cluster": cluster}},
+        "spec": {
+            "authentication": {"type": "tls" if match["certificate"] else "scram-sha-512"},
+            "authorization": {"type": "simple", "acls": rules},
+        },
+    }
 
 
 def _to_camel_case(operation: str) -> str:
@@ -181,15 +172,9 @@ def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
 
 def _fetch_acls(admin: AdminClient) -> set[AclBinding]:
     # None is confluent_kafka's wildcard, but its type hints do not allow it.
-    any_name: Any = None
+    any_str: Any = None
     match_all = AclBindingFilter(
-        ResourceType.ANY,
-        any_name,
-        ResourcePatternType.ANY,
-        any_name,
-        any_name,
-        AclOperation.ANY,
-        AclPermissionType.ALLOW,
+        ResourceType.ANY, any_str, ResourcePatternType.ANY, any_str, any_str, AclOperation.ANY, AclPermissionType.ALLOW
     )
     future = admin.describe_acls(match_all, request_timeout=RESPONSE_TIMEOUT_S)
     return set(wait_for_response("read the ACLs on the cluster", future, "DESCRIBE on the cluster"))
@@ -199,5 +184,5 @@ def _to_binding(grant: Grant) -> AclBinding:
     acl = grant.acl
     pattern = ResourcePatternType.PREFIXED if acl.prefixed else ResourcePatternType.LITERAL
     operation = AclOperation[acl.operation]
-    kind = _RESOURCE_TYPE_NAMES[acl.resource_type][0]
+    kind = _ADMIN_TYPES[acl.resource_type]
     return AclBinding(kind, acl.name, pattern, grant.principal, "*", operation, AclPermissionType.ALLOW)

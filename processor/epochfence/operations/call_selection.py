@@ -94,9 +94,8 @@ def select_calls(
     seqs = [0] * log.facts.partition_count
     for call in escalated:
         seqs[call.partition] = max(seqs[call.partition], call.seq)
-    selection = CallSelection(
-        calls, _format_token(_ReviewToken(len(calls), seqs), log, call_filter), len(being_undone), unmatched_ids
-    )
+    new_token = _format_token(_ReviewToken(len(calls), seqs), log, call_filter)
+    selection = CallSelection(calls, new_token, len(being_undone), unmatched_ids)
     if review is None:
         return selection
     reviewed = _filter_reviewed(log, calls, dict(enumerate(review.seqs)), call_filter.cause)
@@ -131,9 +130,8 @@ def _filter_reviewed(
     """
     updated = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
     since_ms = max(0, min((call.record.opened_at_ms for call in updated.values()), default=0) - MAX_CLOCK_SKEW_MS)
-    at_review = {
-        summary.undo_call_id or summary.call_id: summary for summary in read_summaries(log, updated, since_ms, seqs)
-    }
+    replayed = read_summaries(log, updated, since_ms, seqs)
+    at_review = {summary.undo_call_id or summary.call_id: summary for summary in replayed}
     changed = {
         call_id for call_id, call in updated.items() if not _is_unchanged(at_review.get(call_id), call.summary, cause)
     }
@@ -153,14 +151,8 @@ def _comparison_key(summary: Story) -> tuple[object, ...]:
 
 def _format_token(review: _ReviewToken, log: Archive, call_filter: CallFilter) -> str:
     prefix = f"{review.call_count}-{'.'.join(f'{seq:x}' for seq in review.seqs)}"
-    checksum_input = (
-        prefix,
-        log.facts.decisions_topic_id,
-        call_filter.tool,
-        *call_filter.time_range,
-        call_filter.cause,
-        call_filter.ids,
-    )
+    tool, time_range, cause, ids = call_filter
+    checksum_input = prefix, log.facts.decisions_topic_id, tool, *time_range, cause, ids
     return f"{prefix}-{sha256(ascii(checksum_input).encode()).hexdigest()[:6]}"
 
 

@@ -53,6 +53,7 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
     # Open read-only first: opening for writing would create a missing file.
     LogFile(path, prefix=prefix).close()
     decoder = OutputDecoder(FileSchemaLookup(path))
+    parse_ends = partial(parse_input_ends, decoder)
     with exclusive_access(path), LogFile(path, writable=True, prefix=prefix) as log:
         size_before = log.size_bytes
         with log.transaction():
@@ -64,9 +65,7 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
             has_more = True
             while has_more:
                 with log.transaction():
-                    has_more = all(
-                        log.pack(partition, partial(parse_input_ends, decoder)) for _ in range(_PACKS_PER_TRANSACTION)
-                    )
+                    has_more = all(log.pack(partition, parse_ends) for _ in range(_PACKS_PER_TRANSACTION))
         progress("writing the file again")
         log.vacuum()
         return FileSizes(size_before, log.size_bytes)

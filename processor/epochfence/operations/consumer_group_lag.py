@@ -38,6 +38,10 @@ class InputOffsets(NamedTuple):
         return max(0, self.stable - (self.earliest if self.committed is None else self.committed))
 
     @property
+    def first_pending(self) -> int:
+        return self.stable - self.lag
+
+    @property
     def held_back(self) -> int:
         """The number of offsets that an open transaction hides from read_committed consumers."""
         return self.high_watermark - self.stable
@@ -70,19 +74,12 @@ def fetch_input_offsets(
     admin: AdminClient, config: dict[str, Any], topic_partitions: list[TopicPartition]
 ) -> dict[InputPartition, InputOffsets]:
     """Fetch each partition's offsets. `config` comes from `group_offsets_config`. Raises ClusterError."""
-    committed = {(tp.topic, tp.partition): tp.offset for tp in fetch_committed_offsets(config, topic_partitions)}
+    positions = fetch_committed_offsets(config, topic_partitions)
+    committed = {(tp.topic, tp.partition): tp.offset for tp in positions if tp.offset >= 0}
     earliest = _fetch_offsets(admin, topic_partitions, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
     stable = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_COMMITTED)
-    high_watermarks = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
-    return {
-        tp: InputOffsets(
-            earliest[tp],
-            offset if (offset := committed.get(tp, -1)) >= 0 else None,
-            min(stable[tp], high_watermarks[tp]),
-            high_watermarks[tp],
-        )
-        for tp in earliest
-    }
+    ends = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
+    return {tp: InputOffsets(earliest[tp], committed.get(tp), min(stable[tp], ends[tp]), ends[tp]) for tp in earliest}
 
 
 def _fetch_offsets(
@@ -110,8 +107,8 @@ def check_members(
     for member in members:
         if not member.group_instance_id:
             message = (
-                f"{get_member_name(member)} at {member.host} is in the processors' group, but is not `epochfence run`: end it, "
-                "or give it another group.id"
+                f"{get_member_name(member)} at {member.host} is in the processors' group, but is not "
+                "`epochfence run`: end it, or give it another group.id"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, message)
     topics = {tp.topic for tp in topic_partitions}
@@ -123,16 +120,14 @@ def check_members(
                 continue
             owners.setdefault(tp.partition, set()).add(get_member_name(member))
             owned.add((tp.topic, tp.partition))
-    if description.state.name != "STABLE":
-        message = (
-            f"the partitions are being divided again ({description.state.name}): run this command again in a moment"
-        )
+    if (state := description.state.name) != "STABLE":
+        message = f"the partitions are being divided again ({state}): run this command again in a moment"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, message)
         return
-    for partition, member_names in sorted(owners.items()):
-        if len(member_names) > 1:
+    for partition, names in sorted(owners.items()):
+        if len(names) > 1:
             message = (
-                f"its four inputs are divided between {', '.join(sorted(member_names))}, but one processor must read all "
+                f"its four inputs are divided between {', '.join(sorted(names))}, but one processor must read all "
                 "four: one of these is another program in the group, so end it"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"partition {partition}", message)
@@ -180,28 +175,19 @@ def check_lag(
     """
     blocked_timeouts = {find_blocked_timeouts(tp, after) for tp in after}
     for partition in sorted({partition for _, partition in after}):
-        offsets_by_topic = {topic: offsets for (topic, n), offsets in after.items() if n == partition}
-        has_advanced = any(
-            before[topic, partition].committed != offsets.committed for topic, offsets in offsets_by_topic.items()
-        )
+        inputs = {topic: offsets for (topic, n), offsets in after.items() if n == partition}
+        has_advanced = any(before[topic, partition].committed != offsets.committed for topic, offsets in inputs.items())
         lagging = [
             (topic, offsets)
-            for topic, offsets in sorted(offsets_by_topic.items())
+            for topic, offsets in sorted(inputs.items())
             if offsets.lag
             and (topic, partition) not in blocked_timeouts
-            and _has_pending_record(topic, partition, offsets, has_record)
+            and has_record(topic, partition, max(offsets.earliest, offsets.first_pending), offsets.stable)
         ]
         if lagging and not has_advanced:
-            backlog = ", ".join(f"{topic} from offset {offsets.stable - offsets.lag}" for topic, offsets in lagging)
+            backlog = ", ".join(f"{topic} from offset {offsets.first_pending}" for topic, offsets in lagging)
             message = (
-                f"no event was decided for {interval_s:.0f} s although records wait ({backlog}): the processor's /ready "
-                "and log show whether it is starting, halted, or waits for a schema or a quota"
+                f"no event was decided for {interval_s:.0f} s although records wait ({backlog}): the processor's "
+                "/ready and log show whether it is starting, halted, or waits for a schema or a quota"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STANDSTILL, f"partition {partition}", message)
-
-
-def _has_pending_record(
-    topic: str, partition: int, offsets: InputOffsets, has_record: Callable[[str, int, int, int], bool]
-) -> bool:
-    start = max(offsets.earliest, offsets.stable - offsets.lag)
-    return has_record(topic, partition, start, offsets.stable)

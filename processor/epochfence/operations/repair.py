@@ -25,16 +25,10 @@ from epochfence.engine.startup_recovery import GapError, Recovery, RecoveryResul
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
+from epochfence.log.kafka import options
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
-from epochfence.log.kafka.options import (
-    group_offsets_config,
-    open_client,
-    processor_consumer_config,
-    processor_producer_config,
-    reader_config,
-)
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
@@ -44,6 +38,12 @@ from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, build_event_decoders
+
+REPAIR_SLOT = "repair"
+_JOIN_TIMEOUT_S = 30.0
+_POLL_INTERVAL_S = 0.5
+
+Notify = Callable[[str], None]
 
 
 class DeletedInputs(NamedTuple):
@@ -102,7 +102,7 @@ class RepairPlanner:
         decoders: tuple[EventDecoder, ...],
         output_decoder: OutputDecoder,
     ) -> None:
-        self._topic_metadata = topic_metadata
+        self._topics = topic_metadata
         self._parameters = parameters
         self._decoders = decoders
         self._output_decoder = output_decoder
@@ -121,7 +121,7 @@ class RepairPlanner:
             recovery = Recovery(
                 partition,
                 history,
-                self._topic_metadata,
+                self._topics,
                 self._parameters,
                 self._decoders,
                 self._output_decoder,
@@ -147,7 +147,7 @@ class RepairPlanner:
         return plan
 
     def _find_gaps(self, history: PartitionHistory, recovered: RecoveryResult) -> Iterator[DeletedInputs]:
-        for topic, next_offset in zip(self._topic_metadata.input_topics, recovered.state.next_offsets, strict=True):
+        for topic, next_offset in zip(self._topics.input_topics, recovered.state.next_offsets, strict=True):
             earliest = history.bounds(topic).earliest
             if earliest > next_offset:
                 yield DeletedInputs(topic, next_offset, earliest - 1)
@@ -159,7 +159,7 @@ class RepairPlanner:
 
         Only legacy offsets need this. Current ones carry a checkpoint in their metadata, which recovery checks.
         """
-        offsets = zip(self._topic_metadata.input_topics, recovered.state.next_offsets, group_offsets, strict=True)
+        offsets = zip(self._topics.input_topics, recovered.state.next_offsets, group_offsets, strict=True)
         for topic, decided, committed in offsets:
             if committed > decided:
                 return (
@@ -195,26 +195,23 @@ class RepairPlanner:
         if not plan.gaps:
             return
         # Keep the current parameters, because only the offsets change.
-        task = PartitionTask(plan.partition, self._topic_metadata, state.partition.parameters, self._decoders, state)
+        task = PartitionTask(plan.partition, self._topics, state.partition.parameters, self._decoders, state)
         for gap in plan.gaps:
-            task.skip_deleted_inputs(self._topic_metadata.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
+            task.skip_deleted_inputs(self._topics.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
         task.seal(now_ms, sink)
         yield list(task.next_offsets)
 
     def _find_stale_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
         """Return the keys in the existing table that the rebuilt one does not have."""
-        topic = self._topic_metadata.table_topic
-        bounds = history.bounds(topic)
-        keys = {record.key or b"" for record in history.read(topic, bounds.earliest, bounds.high_watermark)}
+        topic = self._topics.table_topic
+        keys = {record.key or b"" for record in history.read(topic, *history.bounds(topic))}
         keys -= {call_id.encode() for call_id in rewrite.records}
         return sorted(keys - {CHECKPOINT_KEY})
 
 
-REPAIR_SLOT = "repair"
-_JOIN_TIMEOUT_S = 30.0
-_POLL_INTERVAL_S = 0.5
-
-Notify = Callable[[str], None]
+def require_repairable(plans: Iterable[RepairPlan]) -> None:
+    if unrepairable := [plan for plan in plans if plan.unrepairable_reason is not None]:
+        raise LogError("; ".join(f"partition {plan.partition} {plan.describe()[0]}" for plan in unrepairable))
 
 
 def select_partitions(topic_metadata: TopicFacts, partition: int | None) -> Iterable[int]:
@@ -222,9 +219,7 @@ def select_partitions(topic_metadata: TopicFacts, partition: int | None) -> Iter
     count = topic_metadata.partition_count
     if partition is not None and not 0 <= partition < count:
         raise UsageError(f"there is no partition {partition}: they are 0 to {count - 1}")
-    if partition is None:
-        return range(count)
-    return [partition]
+    return range(count) if partition is None else [partition]
 
 
 class ClusterRepairer:
@@ -244,40 +239,35 @@ class ClusterRepairer:
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
-        self._topic_metadata: TopicFacts = fetch_topic_metadata(
-            self._admin, reader_config(settings, bootstrap), settings.topic_prefix
+        self._topics = fetch_topic_metadata(
+            self._admin, options.reader_config(settings, bootstrap), settings.topic_prefix
         )
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
         parameters = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
-        self._planner = RepairPlanner(
-            self._topic_metadata, parameters, build_event_decoders(lookup), OutputDecoder(lookup)
-        )
+        self._planner = RepairPlanner(self._topics, parameters, build_event_decoders(lookup), OutputDecoder(lookup))
 
     def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""
-        partitions = select_partitions(self._topic_metadata, partition)
+        partitions = select_partitions(self._topics, partition)
         committed = self._fetch_committed_offsets(partitions)
         return [self._build_plan(partition_id, committed) for partition_id in partitions]
 
     def _build_plan(self, partition: int, committed: list[TopicPartition]) -> RepairPlan:
-        return self._planner.plan(
-            partition, self._open_history(partition), *parse_group_position(self._topic_metadata, partition, committed)
-        )
+        group_offsets, group_seq = parse_group_position(self._topics, partition, committed)
+        return self._planner.plan(partition, self._open_history(partition), group_offsets, group_seq)
 
     def _open_history(self, partition: int) -> KafkaHistory:
-        return KafkaHistory(partition, self._admin, reader_config(self._settings, self._bootstrap))
+        return KafkaHistory(partition, self._admin, options.reader_config(self._settings, self._bootstrap))
 
     def _fetch_committed_offsets(self, partitions: Iterable[int]) -> list[TopicPartition]:
         # Fails with a clear error if an ACL is missing, whereas the consumer would just time out.
         fetch_group_description(self._admin, self._group)
-        topic_partitions = [
-            TopicPartition(topic, partition) for partition in partitions for topic in self._topic_metadata.input_topics
-        ]
+        inputs = [TopicPartition(topic, partition) for partition in partitions for topic in self._topics.input_topics]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
         return fetch_committed_offsets(
-            group_offsets_config(self._settings, self._bootstrap, stable=True), topic_partitions
+            options.group_offsets_config(self._settings, self._bootstrap, stable=True), inputs
         )
 
     def repair(self, partition: int | None, notify: Notify) -> list[RepairPlan]:
@@ -288,17 +278,13 @@ class ClusterRepairer:
         """
         require_acls(self._admin, "repair", self._settings.topic_prefix)
         self._wait_for_empty_group(notify)
-        consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT))
+        consumer = options.open_client(
+            Consumer, options.processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT)
+        )
         try:
             group_metadata = self._join_group(consumer)
             plans = self.build_plans(partition)
-            problems = [
-                f"partition {plan.partition} {plan.describe()[0]}"
-                for plan in plans
-                if plan.unrepairable_reason is not None
-            ]
-            if problems:
-                raise LogError("; ".join(problems))
+            require_repairable(plans)
             if any(plan.is_needed for plan in plans):
                 self._apply_plans(group_metadata, plans)
             return plans
@@ -327,43 +313,38 @@ class ClusterRepairer:
         assignments: list[tuple[int, Any]] = []
 
         def on_assign(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            assignments.append(
-                (len(get_owned_partitions(self._topic_metadata, partitions)), consumer.consumer_group_metadata())
-            )
+            owned = get_owned_partitions(self._topics, partitions)
+            assignments.append((len(owned), consumer.consumer_group_metadata()))
             consumer.assign([])
 
-        consumer.subscribe(list(self._topic_metadata.input_topics), on_assign=on_assign)
+        consumer.subscribe(list(self._topics.input_topics), on_assign=on_assign)
         deadline = time.monotonic() + _JOIN_TIMEOUT_S
         while not assignments:
             if time.monotonic() > deadline:
                 raise ClusterError(f"the group {self._group} gave no partitions within {_JOIN_TIMEOUT_S:.0f} s")
             consumer.poll(0.1)
         assigned_count, group_metadata = assignments[0]
-        if assigned_count != self._topic_metadata.partition_count:
+        if assigned_count != self._topics.partition_count:
             raise FencedError("a processor has joined the group: stop every processor first")
         return group_metadata
 
     def _apply_plans(self, group_metadata: Any, plans: list[RepairPlan]) -> None:
         """Apply the plans in Kafka transactions, which also commit the processor group's offsets."""
-        config = processor_producer_config(self._settings, self._bootstrap, REPAIR_SLOT)
-        transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
+        config = options.processor_producer_config(self._settings, self._bootstrap, REPAIR_SLOT)
+        transactions = Transactions(
+            partial(options.open_client, Producer), config, self._settings.transaction_timeout_ms
+        )
         transactions.start()
-        sink = ProducerSink(transactions, self._topic_metadata)
+        sink = ProducerSink(transactions, self._topics)
         try:
             for plan in plans:
                 if not plan.is_needed:
                     continue
-                offset_metadata = ""
-                if plan.recovered is not None:
-                    offset_metadata = str(plan.recovered.state.head)
-                steps = self._planner.write_transactions(
-                    plan, self._open_history(plan.partition), wall_clock_ms(), sink
-                )
-                for next_offsets in steps:
-                    pairs = zip(self._topic_metadata.input_topics, next_offsets, strict=True)
-                    offsets = [
-                        TopicPartition(topic, plan.partition, offset, offset_metadata) for topic, offset in pairs
-                    ]
+                metadata = "" if plan.recovered is None else str(plan.recovered.state.head)
+                history = self._open_history(plan.partition)
+                for next_offsets in self._planner.write_transactions(plan, history, wall_clock_ms(), sink):
+                    pairs = zip(self._topics.input_topics, next_offsets, strict=True)
+                    offsets = [TopicPartition(topic, plan.partition, offset, metadata) for topic, offset in pairs]
                     transactions.commit(offsets, group_metadata)
         except (TransactionAbortedError, FencedError) as error:
             raise FencedError(

@@ -3,16 +3,16 @@
 The plans are the same as for Kafka (repair.py). They are applied in one transaction, under the processor's lock.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
 from epochfence.engine.file.table import parse_table_row
-from epochfence.errors import LogError, UsageError
-from epochfence.log.file.database import LogFile, Row
+from epochfence.errors import UsageError
+from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.log.file.processor_lock import ProcessorLock
-from epochfence.operations.repair import RepairPlan, RepairPlanner, select_partitions
+from epochfence.operations.repair import RepairPlan, RepairPlanner, require_repairable, select_partitions
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -33,8 +33,8 @@ class FileRepairer:
         parameters = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
         self._decoder = OutputDecoder(lookup)
         with LogFile(path, prefix=self._prefix) as log:
-            self._topic_metadata = log.topic_metadata
-        self._planner = RepairPlanner(self._topic_metadata, parameters, build_event_decoders(lookup), self._decoder)
+            self._topics = log.topic_metadata
+        self._planner = RepairPlanner(self._topics, parameters, build_event_decoders(lookup), self._decoder)
 
     def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
         """Plan the repair of one partition, or all of them, without writing anything."""
@@ -42,11 +42,8 @@ class FileRepairer:
             return self._build_plans(log, partition)
 
     def _build_plans(self, log: LogFile, partition: int | None) -> list[RepairPlan]:
-        partitions = select_partitions(self._topic_metadata, partition)
-        return [
-            self._planner.plan(partition_id, FileHistory(partition_id, log), _NO_GROUP_OFFSETS)
-            for partition_id in partitions
-        ]
+        partitions = select_partitions(self._topics, partition)
+        return [self._planner.plan(index, FileHistory(index, log), _NO_GROUP_OFFSETS) for index in partitions]
 
     def repair(self, partition: int | None, notify: Callable[[str], None]) -> list[RepairPlan]:
         """Repair one partition, or all of them, and return the plans.
@@ -60,13 +57,7 @@ class FileRepairer:
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
                 plans = self._build_plans(log, partition)
-                problems = [
-                    f"partition {plan.partition} {plan.describe()[0]}"
-                    for plan in plans
-                    if plan.unrepairable_reason is not None
-                ]
-                if problems:
-                    raise LogError("; ".join(problems))
+                require_repairable(plans)
                 with log.transaction():
                     for plan in plans:
                         if plan.is_needed:
@@ -102,12 +93,10 @@ class _RepairSink:
         """Write the buffered records in the caller's open transaction."""
         now_ms = wall_clock_ms()
         end = self._log.end_offset("decisions", partition)
-        rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]
-        self._log.append("decisions", partition, rows)
-        upserts = [
-            parse_table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None
-        ]
+        decisions = [(offset, now_ms, key, value) for offset, (key, value) in enumerate(self._decisions, end)]
+        self._log.append("decisions", partition, decisions)
+        rows = [parse_table_row(key, value, self._decoder) for key, value in self._table.items() if value is not None]
         deleted_keys = [key for key, value in self._table.items() if value is None]
-        self._log.write_table(partition, now_ms, upserts, deleted_keys)
+        self._log.write_table(partition, now_ms, rows, deleted_keys)
         self._decisions = []
         self._table = {}

@@ -41,9 +41,7 @@ class ResolveAction(Enum):
 
     @property
     def final_state(self) -> State:
-        if self is ResolveAction.KEEP:
-            return State.KEPT
-        return State.UNDONE
+        return State.KEPT if self is ResolveAction.KEEP else State.UNDONE
 
     def is_fulfilled_by(self, decision: Decision) -> bool:
         """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
@@ -92,11 +90,11 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
 
 
 class Resolver:
-    """Applies one `Resolution` to calls, passing the resulting decisions to `on_decision` as they arrive."""
+    """Applies one action to calls, passing the resulting decisions to `on_decision` as they arrive."""
 
-    def __init__(self, operator: Operator, resolution: ResolveAction, note: str, on_decision: OnDecision) -> None:
+    def __init__(self, operator: Operator, action: ResolveAction, note: str, on_decision: OnDecision) -> None:
         self._operator = operator
-        self._resolution = resolution
+        self._action = action
         self._note = note
         self._on_decision = on_decision
 
@@ -136,9 +134,9 @@ class Resolver:
             self._on_decision(resolved.newest)
             newest = resolved.newest.decision
             state = state_after(newest)
-            if state is self._resolution.final_state:
+            if state is self._action.final_state:
                 closed += 1
-            elif state is State.KEPT or self._resolution is not ResolveAction.UNDO_AGAIN:
+            elif state is State.KEPT or self._action is not ResolveAction.UNDO_AGAIN:
                 errors.append(describe_conflict(newest))
             elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
                 to_escalate.append(newest)
@@ -155,20 +153,16 @@ class Resolver:
         return last.decision
 
     def _send(self, call_id: str, reviewed: CallRecord | None = None) -> AsyncIterator[CommittedDecision]:
-        if self._resolution is ResolveAction.KEEP:
+        if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
-        if self._resolution is ResolveAction.DONE:
+        if self._action is ResolveAction.DONE:
             return self._operator.done(call_id, self._note, reviewed=reviewed)
         return self._operator.compensate_again(call_id)
 
     def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
-        if self._resolution is ResolveAction.UNDO_AGAIN:
-            idle_timeout_ms = min(
-                max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS
-            )
-            return self._operator.compensate_all_again(
-                [record.call_id for record in records], silence_ms=idle_timeout_ms
-            )
+        if self._action is ResolveAction.UNDO_AGAIN:
+            timeout_ms = min(max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS)
+            return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=timeout_ms)
         return self._close_all(records)
 
     async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:

@@ -32,9 +32,7 @@ def get_outcome(record: CallRecord, undo_states: UndoStates | None) -> State:
     if not undo_states or state not in (State.DONE, State.KEPT):
         return state
     undo_state = undo_states.get(to_undo_id(record.call_id), State.FAILED)
-    if undo_state is State.FAILED:
-        return state
-    return state_after_rollback(undo_state)
+    return state if undo_state is State.FAILED else state_after_rollback(undo_state)
 
 
 class TableFilter(NamedTuple):

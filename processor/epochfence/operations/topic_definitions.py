@@ -49,11 +49,11 @@ def build_topic_definitions(
         specs.append(load_published_decisions_spec())
     return [
         TopicDefinition(
-            topic_name(settings.topic_prefix, spec.name),
-            spec.doc,
-            spec.partitions if spec.name == SCHEMAS else partitions,
-            replication,
-            requirements.build_config(spec, replication, minimal_size_limit=True),
+            name=topic_name(settings.topic_prefix, spec.name),
+            doc=spec.doc,
+            partitions=spec.partitions if spec.name == SCHEMAS else partitions,
+            replication=replication,
+            config=requirements.build_config(spec, replication, minimal_size_limit=True),
         )
         for spec in specs
     ]

@@ -121,10 +121,7 @@ class AlertDispatcher:
         self._state_file = state_file
         self._notify = notify
         self._sends_all_clear = all_clear
-        if state_file is None:
-            self._saved_state = _AlertState(set(), set())
-        else:
-            self._saved_state = _load_state(state_file)
+        self._saved_state = _AlertState(set(), set()) if state_file is None else _load_state(state_file)
         self._queues = [_ReceiverQueue(receiver, self._saved_state) for receiver in receivers]
         self._closed: dict[_AlertId, Story] = {}
         self._still_open: set[_AlertId] = set()
@@ -138,9 +135,8 @@ class AlertDispatcher:
         `log_options` holds the CLI options that select this log, for the commands suggested in alerts.
         """
         self._escalated.refresh(self._mark_for_recheck)
-        active: dict[_AlertId, AlertSubject] = {
-            _AlertId.from_summary(subject): subject for subject in self._escalated.summaries
-        }
+        summaries = self._escalated.summaries
+        active: dict[_AlertId, AlertSubject] = {_AlertId.from_summary(summary): summary for summary in summaries}
         if self._rejections is not None:
             active |= {_AlertId.from_rejections(rejection): rejection for rejection in self._rejections.refresh()}
         if self._sends_all_clear:
@@ -153,12 +149,12 @@ class AlertDispatcher:
                 self._deliver(queue, queue.get_pending(active, self._closed), should_stop)
             if not self._sends_all_clear:
                 queue.uncleared.clear()
-        state = _AlertState(
-            set(active).intersection(*(queue.delivered for queue in self._queues)), self._get_uncleared()
-        )
+        delivered_to_all = set(active).intersection(*(queue.delivered for queue in self._queues))
+        state = _AlertState(delivered_to_all, self._get_uncleared())
         if state != self._saved_state:
             self._save_state(state)
-        return len(active) - len(state.delivered) + len(state.uncleared & self._closed.keys())
+        pending_all_clears = state.uncleared & self._closed.keys()
+        return len(active) - len(delivered_to_all) + len(pending_all_clears)
 
     def _get_uncleared(self) -> set[_AlertId]:
         return {alert for queue in self._queues for alert in queue.uncleared.values()}
@@ -178,9 +174,8 @@ class AlertDispatcher:
         unchecked = inactive - self._closed.keys() - self._still_open
         if not unchecked:
             return
-        summaries = self._escalated.read_summaries(
-            {alert.call_id for alert in unchecked}, min(a.since_ms for a in unchecked)
-        )
+        since_ms = min(alert.since_ms for alert in unchecked)
+        summaries = self._escalated.read_summaries({alert.call_id for alert in unchecked}, since_ms)
         summary_by_call = {(summary.call_id, summary.incarnation): summary for summary in summaries}
         for alert in unchecked:
             summary = summary_by_call.get(alert.call_key)
@@ -246,9 +241,8 @@ def _load_state(path: Path) -> _AlertState:
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:
         content = json.loads(path.read_bytes() or b'{"told": []}')
-        return _AlertState(
-            set(map(_AlertId.parse, content["told"])), set(map(_AlertId.parse, content.get("uncleared", ())))
-        )
+        delivered = set(map(_AlertId.parse, content["told"]))
+        return _AlertState(delivered, uncleared=set(map(_AlertId.parse, content.get("uncleared", ()))))
     except FileNotFoundError:
         return _AlertState(set(), set())
     except OSError as error:

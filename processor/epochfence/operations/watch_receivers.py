@@ -22,6 +22,8 @@ from epochfence.stories import Story
 from epochfence.text.printable import printable
 
 RECEIVER_TIMEOUT_S = 30.0
+_MAX_ENV_VALUE_LENGTH = 10_000
+_STDERR_FD = 2
 
 AlertSubject = Story | RejectionAlert
 Receiver = Callable[[AlertSubject], None]
@@ -35,26 +37,18 @@ class NotTakenError(EpochfenceError):
 def get_alert_type(subject: AlertSubject) -> str:
     if isinstance(subject, RejectionAlert):
         return "rejected_inputs"
-    if subject.state.is_open:
-        return "attention"
-    return "all_clear"
+    return "attention" if subject.state.is_open else "all_clear"
 
 
 def format_alert_text(subject: AlertSubject) -> str:
-    if get_alert_type(subject) != "all_clear":
-        return str(subject)
-    return f"All clear. {subject}"
+    return f"All clear. {subject}" if get_alert_type(subject) == "all_clear" else str(subject)
 
 
 def encode_alert_json(subject: AlertSubject) -> bytes:
     """Encode the alert as one line of JSON, without the call's arguments or result."""
     # Escape "<", because chat apps display `text` and interpret <...> as a mention or link.
-    fields = {
-        "type": get_alert_type(subject),
-        "text": format_alert_text(subject).replace("<", "&lt;"),
-        **subject.to_json(),
-    }
-    fields["dedup_key"] = subject.dedup_key
+    text = format_alert_text(subject).replace("<", "&lt;")
+    fields = {"type": get_alert_type(subject), "text": text, **subject.to_json(), "dedup_key": subject.dedup_key}
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
@@ -77,10 +71,10 @@ class CommandReceiver:
             "COMMAND": subject.command or "",
             "TEXT": format_alert_text(subject),
         }
-        env = os.environ | {f"CALL_{name}": printable(text)[:10_000] for name, text in fields.items()}
+        env = os.environ | {f"CALL_{name}": printable(text)[:_MAX_ENV_VALUE_LENGTH] for name, text in fields.items()}
         try:
             process = subprocess.Popen(
-                self._command, shell=True, env=env, stdin=subprocess.PIPE, stdout=2, start_new_session=True
+                self._command, shell=True, env=env, stdin=subprocess.PIPE, stdout=_STDERR_FD, start_new_session=True
             )
         except OSError as error:
             raise NotTakenError(f"the command cannot be started: {error.strerror}") from None
@@ -119,9 +113,8 @@ class WebhookReceiver:
     def __call__(self, subject: AlertSubject) -> None:
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:
-            self._opener.open(
-                urllib.request.Request(self._url, encode_alert_json(subject), headers), timeout=RECEIVER_TIMEOUT_S
-            ).close()
+            request = urllib.request.Request(self._url, encode_alert_json(subject), headers)
+            self._opener.open(request, timeout=RECEIVER_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
             error.close()
             raise NotTakenError(f"the webhook answered {error.code}") from None

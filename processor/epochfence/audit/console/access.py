@@ -57,9 +57,7 @@ class AccessRules:
 def _parse_hostname(host: str) -> str:
     """Return the Host header without its port, or "" if it is invalid."""
     try:
-        if "@" in host:
-            return ""
-        return urlsplit(f"//{host}").hostname or ""
+        return "" if "@" in host else (urlsplit(f"//{host}").hostname or "")
     except ValueError:
         return ""
 

@@ -16,6 +16,7 @@ from epochfence.stories import State
 
 _MAX_BARS = 150
 _MAX_TICKS = 6
+_TICK_MARGIN_PERCENT = 7
 _MIN_WIDTH_MS = 1_000
 _DAY_MS = 86_400_000
 _MARGIN_BARS = 5
@@ -53,12 +54,12 @@ def build_time_charts(
     """
     if not buckets:
         return []
-    full_range = max(min(buckets), since_ms), max(*buckets, now_ms)
-    zoom_range = full_range
+    first_ms, last_ms = max(min(buckets), since_ms), max(*buckets, now_ms)
+    full_range = zoom_range = first_ms, last_ms
     escalated = [start_ms for start_ms, counts in buckets.items() if counts[State.NEEDS_A_PERSON]]
     if escalated:
         margin_ms = max((max(escalated) - min(escalated)) // 2, _MARGIN_BARS * bucket_ms)
-        zoom_range = max(min(escalated) - margin_ms, full_range[0]), min(max(escalated) + margin_ms, full_range[1])
+        zoom_range = max(min(escalated) - margin_ms, first_ms), min(max(escalated) + margin_ms, last_ms)
     title = "Without the done calls" if zoom_range == full_range else "Around the escalations, without the done calls"
     charts = (
         _build_time_chart("Calls by outcome", [*_NOT_DONE, State.DONE], buckets, bucket_ms, *full_range),
@@ -81,9 +82,7 @@ def _build_time_chart(
         bars[start_ms - start_ms % bar_ms].update(counts)
     starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
     chart = next(build_outcome_chart(title, states, bars, starts_ms), None)
-    if chart is None:
-        return None
-    return TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms))
+    return None if chart is None else TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms))
 
 
 def _build_ticks(first_ms: int, span_ms: int) -> list[Tick]:
@@ -94,7 +93,7 @@ def _build_ticks(first_ms: int, span_ms: int) -> list[Tick]:
     ticks = []
     for tick_ms in range(first_ms - first_ms % step_ms, first_ms + span_ms, step_ms):
         percent = round(100 * (tick_ms - first_ms) / span_ms, 2)
-        if 7 <= percent <= 93:
+        if _TICK_MARGIN_PERCENT <= percent <= 100 - _TICK_MARGIN_PERCENT:
             ticks.append(Tick(percent, _format_tick(tick_ms, step_ms)))
     return ticks
 

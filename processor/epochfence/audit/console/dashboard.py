@@ -62,31 +62,30 @@ class LogFollower:
         self.window_ms = window_ms
         self._open_log = open_log
         self._escalated: tuple[list[Story], list[EscalatedGroup]] = [], []
+        """One tuple, so that a request never sees the calls of one poll with the groups of another."""
         self._counts: DashboardCounts | None = None
-        self._errors: dict[str, Exception] = {}
+        self._errors: dict[Callable[[], None], Exception] = {}
         self._last_read_s = time.monotonic()
         self._first_poll_done = threading.Event()
         self._closed = threading.Event()
-        self._threads = [
-            threading.Thread(target=self._run_until_closed, args=(work,), daemon=True)
-            for work in (self._follow_waiting, self._follow_counts)
-        ]
+        self._escalated_thread = threading.Thread(target=self._supervise, args=[self._follow_escalated], daemon=True)
+        self._counting_thread = threading.Thread(target=self._supervise, args=[self._follow_counts], daemon=True)
 
     def __enter__(self) -> "LogFollower":
-        self._threads[0].start()
+        self._escalated_thread.start()
         self._first_poll_done.wait()
-        for error in list(self._errors.values()):
+        if errors := list(self._errors.values()):
             self._closed.set()
-            raise error
+            raise errors[0]
         return self
 
     def start_counting(self) -> None:
         """Start the counting thread. Call once, after the server is up: counting would greatly slow its startup."""
-        self._threads[1].start()
+        self._counting_thread.start()
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        for thread in filter(threading.Thread.is_alive, self._threads):
+        for thread in filter(threading.Thread.is_alive, (self._escalated_thread, self._counting_thread)):
             thread.join(_JOIN_TIMEOUT_S)
 
     def get_snapshot(self) -> DashboardSnapshot:
@@ -94,24 +93,22 @@ class LogFollower:
         if time.monotonic() - self._last_read_s > _STALE_AFTER_S:
             errors.append(f"it has not answered for more than {_STALE_AFTER_S:.0f} s")
         summaries, groups = self._escalated
-        return DashboardSnapshot(
-            summaries, self._counts, f"The log cannot be read: {errors[0]}" if errors else "", groups
-        )
+        stale_reason = f"The log cannot be read: {errors[0]}" if errors else ""
+        return DashboardSnapshot(summaries, self._counts, stale_reason, groups)
 
-    def _run_until_closed(self, work: Callable[[], None]) -> None:
-        """Restart `work` after any error. The error is stored under its function name until `work` clears it."""
+    def _supervise(self, work: Callable[[], None]) -> None:
+        """Restart `work` after any error. The dashboard shows the error until `work` clears it."""
         while not self._closed.is_set():
             try:
                 work()
             except Exception as error:
                 if not isinstance(error, EpochfenceError):
                     log.exception("the console has found a bug in itself")
-                self._errors[work.__name__] = error
+                self._errors[work] = error
                 self._first_poll_done.set()
                 self._closed.wait(5 * _POLL_INTERVAL_S)
 
-    def _follow_waiting(self) -> None:
-        """Poll the escalated calls until the follower is closed."""
+    def _follow_escalated(self) -> None:
         escalated = EscalatedCalls(self._open_log())
         while True:
             escalated.refresh()
@@ -119,7 +116,7 @@ class LogFollower:
             if summaries != self._escalated[0]:
                 self._escalated = summaries, group_escalated(summaries)
             self._last_read_s = time.monotonic()
-            self._errors.pop("_follow_waiting", None)
+            self._errors.pop(self._follow_escalated, None)
             self._first_poll_done.set()
             if self._closed.wait(_POLL_INTERVAL_S):
                 return
@@ -129,10 +126,8 @@ class LogFollower:
         source_log = self._open_log()
         since_ms = max(0, wall_clock_ms() - self.window_ms)
         topic = source_log.facts.decisions_topic
-        tailer = DecisionTailer(
-            source_log,
-            {n: fetch_offset_for_time(source_log.partition(n), topic, since_ms) for n in source_log.partitions},
-        )
+        offsets = {n: fetch_offset_for_time(source_log.partition(n), topic, since_ms) for n in source_log.partitions}
+        tailer = DecisionTailer(source_log, offsets)
         counted_at_s = float("-inf")
         delay_s = 0.0
         with CallIndex() as index:
@@ -148,7 +143,7 @@ class LogFollower:
                     index.evict(wall_clock_ms() - self.window_ms)
                     self._counts = _compute_counts(index)
                     counted_at_s = started_s
-                self._errors.pop("_follow_counts", None)
+                self._errors.pop(self._follow_counts, None)
                 delay_s = max(_POLL_INTERVAL_S, _RECOUNT_DELAY_FACTOR * (time.monotonic() - started_s))
 
 

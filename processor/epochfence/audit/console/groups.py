@@ -37,10 +37,7 @@ def group_escalated(summaries: Sequence[Story]) -> list[EscalatedGroup]:
         for summary in cause_summaries:
             by_wording[narrow_cause_key(summary)].append(summary)
         if 1 < len(by_wording) <= _MAX_WORDINGS:
-            groups += [
-                EscalatedGroup(tool, wording_key, len(members), members[0], 1)
-                for wording_key, members in by_wording.items()
-            ]
+            groups += [EscalatedGroup(tool, subkey, len(calls), calls[0], 1) for subkey, calls in by_wording.items()]
         else:
             groups.append(EscalatedGroup(tool, key, len(cause_summaries), cause_summaries[0], len(by_wording)))
     return sorted(groups, key=lambda group: -group.calls)
@@ -54,8 +51,6 @@ def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
             continue
         reason = mask_ids(group.reason)
         key = group.tool, group.state, reason
-        existing = merged.get(key)
-        merged[key] = (
-            group if existing is None else existing._replace(reason=reason, calls=existing.calls + group.calls)
-        )
+        total = merged.get(key)
+        merged[key] = group if total is None else total._replace(reason=reason, calls=total.calls + group.calls)
     return sorted(merged.values(), key=lambda group: (-list(State).index(group.state), -group.calls))

@@ -89,13 +89,11 @@ class PageRenderer:
             notes.append(f"{snapshot.trouble}. This page may be out of date.")
         commands = []
         if summaries and tool is not None and cause is not None:
-            commands = [
-                SuggestedCommand("The dry run for these calls", format_resolve_by_cause(tool, cause, self._log_options))
-            ]
+            dry_run = format_resolve_by_cause(tool, cause, self._log_options)
+            commands = [SuggestedCommand("The dry run for these calls", dry_run)]
         heading = ": ".join(filter(None, ("Calls that need a person", tool, cause)))
-        return self._render(
-            heading, summaries[page.rows], notes, page=page, query=query, steps=commands, now_ms=wall_clock_ms()
-        )
+        rows = summaries[page.rows]
+        return self._render(heading, rows, notes, page=page, query=query, steps=commands, now_ms=wall_clock_ms())
 
     def render_search(self, log: Archive, query: Query) -> str:
         """Run the same search as `epochfence audit find`."""
@@ -152,6 +150,4 @@ class PageRenderer:
 
 def _floor_to_minute(time_ms: int) -> int:
     """Drop the seconds, so that an idle page does not change on refresh. Times before September 2001 become 0."""
-    if time_ms >= 10**12:
-        return time_ms - time_ms % 60_000
-    return 0
+    return time_ms - time_ms % 60_000 if time_ms >= 10**12 else 0

@@ -53,10 +53,8 @@ class Console:
         denial = self._access.check_request(request.headers)
         if denial is not None:
             status, reason = denial
-            headers = _SECURITY_HEADERS
-            if status is HTTPStatus.UNAUTHORIZED:
-                headers = _SECURITY_HEADERS | _AUTH_CHALLENGE
-            return PlainTextResponse(f"{reason}\n", status, headers)
+            challenge = _AUTH_CHALLENGE if status is HTTPStatus.UNAUTHORIZED else {}
+            return PlainTextResponse(f"{reason}\n", status, _SECURITY_HEADERS | challenge)
         path = f"/{request.path_params['path']}"
         query = dict(request.query_params)
         try:
@@ -81,9 +79,9 @@ class Console:
 
     def _render_from_log(self, path: str, query: Query) -> str:
         """Render a page with this thread's own log reader (`Archive`), opening it on first use."""
-        if not hasattr(self._thread_local, "archive"):
-            self._thread_local.archive = self._open_log()
-        return self._log_routes[path](self._thread_local.archive, query)
+        if not hasattr(self._thread_local, "log"):
+            self._thread_local.log = self._open_log()
+        return self._log_routes[path](self._thread_local.log, query)
 
     def serve(self, listener: socket.socket, should_stop: Callable[[], bool], on_ready: Callable[[], None]) -> None:
         """Serve until SIGINT or SIGTERM. The access log is off, because search queries may contain customer data."""

@@ -4,6 +4,10 @@ Kafka can only delete a prefix of a partition. Each partition is therefore *cut*
 transaction), early enough that the epoch table can be rebuilt from the remaining records. The table holds calls and
 ledgers (named, append-only lists) until they expire after `retention_ms`; archiving does not change that.
 
+For example, with an age of 90 days, a booking that opened 100 days ago and still awaits its undo is a *blocker*: its
+partition is cut before the booking's first record. A call's `incarnation` is the `tool-calls` offset of that record,
+and `seq` numbers a partition's decisions.
+
 1. Send a no-op event to each partition, so that idle partitions also expire their old calls.
 2. Choose the cuts from the table. Calls that open meanwhile come after the cut anyway. An open call may depend on
    records in any partition, even those of expired calls, so the oldest such dependency limits every cut.
@@ -17,7 +21,7 @@ A crash at any step leaves a valid log. The next run repeats the comparison and 
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,9 +29,11 @@ from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 
 from epochfence.audit.archive import ClusterSource, Extent, read_sealed
 from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError
-from epochfence.log import archive_marks, retention_needs
+from epochfence.log import retention_needs
+from epochfence.log.archive_marks import build_archive_query, needs_only_newest_entry
 from epochfence.log.interface import LogRecord, iter_search_starts
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import (
@@ -66,7 +72,6 @@ log = Logger()
 _TABLE_TIMEOUT_S = 30.0
 """How long to wait for the processor to decide the archiver's events and write the epoch table."""
 _POLL_INTERVAL_S = 0.25
-_MAX_CLOCK_SKEW_MS = 600_000
 _NO_LIMIT = 1 << 62
 
 
@@ -79,6 +84,9 @@ class _CutLimit(NamedTuple):
 
     def allows(self, cut: Checkpoint) -> bool:
         return cut.inputs[0].next_offset <= self.offset and cut.seq < self.seq and cut.stream_time_ms < self.time_ms
+
+    def intersect(self, other: "_CutLimit") -> "_CutLimit":
+        return _CutLimit(min(self.offset, other.offset), min(self.seq, other.seq), min(self.time_ms, other.time_ms))
 
 
 class _Cut(NamedTuple):
@@ -101,11 +109,15 @@ class ClusterArchiver:
     ClusterError if a Kafka request fails.
     """
 
+    _producer: Producer  # opened by `run`, since `plan` writes nothing
+
     def __init__(self, settings: Settings, bootstrap: str, directory: Path, older_than_ms: int) -> None:
         validate_age(older_than_ms)
         self._settings, self._bootstrap, self._older_than_ms = settings, bootstrap, older_than_ms
-        self._admin, self._log = open_admin(settings, bootstrap), ClusterSource(settings, bootstrap)
-        self._topic_metadata, self._decoder = self._log.facts, OutputDecoder(self._log.lookup)
+        self._admin = open_admin(settings, bootstrap)
+        self._log = ClusterSource(settings, bootstrap)
+        self._topics = self._log.facts
+        self._decoder = OutputDecoder(self._log.lookup)
         self._segments = SegmentWriter(self._log, directory)
         self._recorded_directory = self._log.archive_directory
         self._segments.validate_directory(self._recorded_directory)
@@ -115,10 +127,8 @@ class ClusterArchiver:
         needs = self._read_retention_needs(now_ms - self._older_than_ms)
         cutoff_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
         retained_ids = self._read_retained_call_ids(cutoff_ms, now_ms)
-        cuts = [
-            self._find_cut(partition, cutoff_ms, now_ms, retained_ids, dry_run=True)
-            for partition in self._log.partitions
-        ]
+        partitions = self._log.partitions
+        cuts = [self._find_cut(partition, cutoff_ms, now_ms, retained_ids, dry_run=True) for partition in partitions]
         return ArchiveResult(cutoff_ms, sum(cut.decision_count for cut in cuts), blocked_by=_list_blockers(needs, cuts))
 
     def run(
@@ -131,12 +141,9 @@ class ClusterArchiver:
             # Check again under the lock: another run may have finished in the meantime.
             self._segments.validate_directory(self._recorded_directory)
             progress("reading the table")
-            partition_count = self._topic_metadata.partition_count
+            count = self._topics.partition_count
             broker_ms = self._send_and_wait(
-                [
-                    archive_marks.build_archive_query(partition, partition_count, now_ms)
-                    for partition in range(partition_count)
-                ]
+                [build_archive_query(partition, count, now_ms) for partition in range(count)]
             )
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
@@ -148,12 +155,8 @@ class ClusterArchiver:
             result.decision_count = sum(cut.decision_count for cut in cuts.values())
             result.blocked_by = _list_blockers(needs, cuts.values())
             checkpoints = {partition: cut.checkpoint for partition, cut in cuts.items() if cut.checkpoint is not None}
-            self._send_events(
-                [
-                    archive_marks.build_archive_query(partition, partition_count, now_ms, cut)
-                    for partition, cut in checkpoints.items()
-                ]
-            )
+            queries = [build_archive_query(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
+            self._send_events(queries)
             end_offsets = {partition: cut.end_offset for partition, cut in cuts.items()}
             while (path := self._segments.write_next(end_offsets, self._read_log_extents(), progress)) is not None:
                 result.segments.append(path)
@@ -178,20 +181,21 @@ class ClusterArchiver:
                 open_calls[key] = call
         # Second pass: load only the records that the open calls depend on.
         dependency_keys = {key for call in open_calls.values() for key in retention_needs.get_dependency_keys(call)}
-        dependencies: dict[str, CallRecord] = {}
-        for partition, record in self._read_all_table_records() if dependency_keys else ():
-            if (key := (record.key or b"").decode(errors="replace")) in dependency_keys:
-                dependencies.pop(key, None)
+        dependencies = self._read_calls(dependency_keys) if dependency_keys else {}
+        needs = retention_needs.find_retention_needs(open_calls.values(), dependencies, retention_ms)
+        return [need for need in needs if need.since_ms < cutoff_ms]
+
+    def _read_calls(self, keys: set[str]) -> dict[str, CallRecord]:
+        calls: dict[str, CallRecord] = {}
+        for partition, record in self._read_all_table_records():
+            if (key := (record.key or b"").decode(errors="replace")) in keys:
+                calls.pop(key, None)
                 if record.value is not None:
-                    dependencies[key] = self._decode_call(partition, record)
-        return [
-            need
-            for need in retention_needs.find_retention_needs(open_calls.values(), dependencies, retention_ms)
-            if need.since_ms < cutoff_ms
-        ]
+                    calls[key] = self._decode_call(partition, record)
+        return calls
 
     def _read_all_table_records(self) -> Iterator[tuple[int, LogRecord]]:
-        topic = self._topic_metadata.table_topic
+        topic = self._topics.table_topic
         for partition in self._log.partitions:
             history = self._log.partition(partition)
             for record in history.read(topic, *history.bounds(topic)):
@@ -201,9 +205,8 @@ class ClusterArchiver:
         """Return the ids of all calls that opened before roughly `cutoff_ms` and have not expired by `now_ms`."""
         retained_ids = set[str]()
         for partition in self._log.partitions:
-            end = fetch_offset_for_time(
-                self._log.partition(partition), self._topic_metadata.decisions_topic, cutoff_ms + _MAX_CLOCK_SKEW_MS
-            )
+            history = self._log.partition(partition)
+            end = fetch_offset_for_time(history, self._topics.decisions_topic, cutoff_ms + MAX_CLOCK_SKEW_MS)
             table_checkpoint, records = self._read_table(partition, end)
             retained_since_ms = 0 if table_checkpoint is None else now_ms - table_checkpoint.retention_ms
             retained_ids.update(call.call_id for call in records if (call.closed_at_ms or now_ms) >= retained_since_ms)
@@ -212,19 +215,12 @@ class ClusterArchiver:
     def _prepare_cuts(self, cutoff_ms: int, now_ms: int) -> dict[int, _Cut]:
         """Find each partition's cut. Where old ledgers block it, append a fresh entry to them and search again."""
         retained_ids = self._read_retained_call_ids(cutoff_ms, now_ms)
-        cuts = {
-            partition: self._find_cut(partition, cutoff_ms, now_ms, retained_ids) for partition in self._log.partitions
-        }
-        requests: list[Event] = [
-            carryover.build_request(now_ms) for cut in cuts.values() for carryover in cut.carryovers
-        ]
-        if not requests:
-            return cuts
-        self._send_and_wait(requests)
-        return {
-            partition: self._find_cut(partition, cutoff_ms, now_ms, retained_ids) if cut.carryovers else cut
-            for partition, cut in cuts.items()
-        }
+        find_cut = partial(self._find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
+        cuts = {partition: find_cut(partition) for partition in self._log.partitions}
+        requests = [carryover.build_request(now_ms) for cut in cuts.values() for carryover in cut.carryovers]
+        if requests:
+            self._send_and_wait(requests)
+        return {partition: find_cut(partition) if cut.carryovers else cut for partition, cut in cuts.items()}
 
     def _find_cut(
         self, partition: int, cutoff_ms: int, now_ms: int, retained_ids: set[str], *, dry_run: bool = False
@@ -233,7 +229,7 @@ class ClusterArchiver:
 
         A dry run assumes that the no-op event and the ledger carryovers of a real run were decided at `now_ms`.
         """
-        history, topic = self._log.partition(partition), self._topic_metadata.decisions_topic
+        history, topic = self._log.partition(partition), self._topics.decisions_topic
         bounds = history.bounds(topic)
         begin, end = bounds.earliest, fetch_offset_for_time(history, topic, cutoff_ms)
         table_checkpoint, records = self._read_table(partition, end)
@@ -241,55 +237,52 @@ class ClusterArchiver:
         if table_checkpoint is None or not newest:
             return _Cut(begin, None, 0, [], [])
         _, ideal_cut = newest[0]
+
+        # Every call and ledger in the table limits the cut, unless a carryover frees the ledger's old entries.
         retained_since_ms = now_ms - table_checkpoint.retention_ms
         if dry_run:
             records = [record for record in records if (record.closed_at_ms or now_ms) >= retained_since_ms]
         records.sort(key=lambda record: record.opened_at_ms)
         limits = {record.call_id: _get_cut_limit(record) for record in records}
         blocking_ledgers = BlockingLedgers(record for record in records if not limits[record.call_id].allows(ideal_cut))
-        blocking_ledgers.scan(
-            read_sealed(self._log, partition, bounds), self._decoder, min(cutoff_ms, retained_since_ms), retained_ids
-        )
+        idle_since_ms = min(cutoff_ms, retained_since_ms)
+        blocking_ledgers.scan(read_sealed(self._log, partition, bounds), self._decoder, idle_since_ms, retained_ids)
         limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}
         if dry_run:
             limits |= {carryover.record.call_id: _CutLimit() for carryover in blocking_ledgers.carryovers}
         # Startup recovery needs the transaction of the table's checkpoint. A dry run adds 1 for the no-op event.
-        recovery_limit = _CutLimit(seq=table_checkpoint.seq + dry_run)
-        # The field-wise minimum of all limits.
-        tightest = _CutLimit(*map(min, zip(recovery_limit, *limits.values(), strict=True)))
-        cut_offset, cut_checkpoint = begin, None
-        for offset, checkpoint in (
-            newest if tightest.allows(ideal_cut) else read_checkpoints(self._log, partition, begin, end)
-        ):
+        recovery_limit = _CutLimit(seq=table_checkpoint.seq + (1 if dry_run else 0))
+        tightest = reduce(_CutLimit.intersect, limits.values(), recovery_limit)
+
+        candidates = newest if tightest.allows(ideal_cut) else read_checkpoints(self._log, partition, begin, end)
+        cut_offset, cut = begin, None
+        for offset, checkpoint in candidates:
             if tightest.allows(checkpoint):
-                cut_offset, cut_checkpoint = offset, checkpoint
+                cut_offset, cut = offset, checkpoint
         blocked_by = [key for key, limit in limits.items() if not limit.allows(ideal_cut)]
-        decision_count = (
-            0 if cut_checkpoint is None else cut_checkpoint.seq - self._read_first_seq(partition, begin, cut_offset) + 1
-        )
-        return _Cut(cut_offset, cut_checkpoint, decision_count, blocked_by, blocking_ledgers.carryovers)
+        decision_count = 0 if cut is None else cut.seq - self._read_first_seq(partition, begin, cut_offset) + 1
+        return _Cut(cut_offset, cut, decision_count, blocked_by, blocking_ledgers.carryovers)
 
     def _read_first_seq(self, partition: int, begin: int, end: int) -> int:
-        first = next(self._log.partition(partition).read(self._topic_metadata.decisions_topic, begin, end))
+        first = next(self._log.partition(partition).read(self._topics.decisions_topic, begin, end))
         return self._decoder.peek(first.value).seq
 
     def _read_table(self, partition: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
         """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
-        history, topic = self._log.partition(partition), self._topic_metadata.table_topic
-        later_checkpoints = read_checkpoints(
-            self._log, partition, end, history.bounds(self._topic_metadata.decisions_topic).high_watermark
-        )
+        history, topic = self._log.partition(partition), self._topics.table_topic
+        log_end = history.bounds(self._topics.decisions_topic).high_watermark
+        later_checkpoints = read_checkpoints(self._log, partition, end, log_end)
         max_open_offset = next((checkpoint.inputs[0].next_offset for _, checkpoint in later_checkpoints), _NO_LIMIT)
-        table_checkpoint, old_calls = None, dict[bytes | None, CallRecord]()
+        table_checkpoint = None
+        old_calls: dict[bytes | None, CallRecord] = {}
         for record in history.read(topic, *history.bounds(topic)):
             old_calls.pop(record.key, None)
             if record.key == CHECKPOINT_KEY:
                 table_checkpoint = self._decode_checkpoint(partition, record)
             elif record.value is not None:
                 call = self._decode_call(partition, record)
-                # A call's incarnation is the `tool-calls` offset at which it opened.
                 if (call.incarnation or 0) <= max_open_offset:
-                    call.arguments = call.evidence = None
+                    call.arguments = call.evidence = None  # saves memory
                     old_calls[record.key] = call
         return table_checkpoint, list(old_calls.values())
 
@@ -306,25 +299,19 @@ class ClusterArchiver:
             raise self._unreadable_record_error(partition, record) from None
 
     def _unreadable_record_error(self, partition: int, record: LogRecord) -> LogError:
-        location = f"{self._topic_metadata.table_topic}[{partition}]@{record.offset}"
-        return LogError(
-            f"{location} cannot be read, so nothing is archived: `epochfence repair` builds the table again"
-        )
+        where = f"{self._topics.table_topic}[{partition}]@{record.offset}"
+        return LogError(f"{where} cannot be read, so nothing is archived: `epochfence repair` builds the table again")
 
     # ---- Sending events ----------------------------------------------------------------------------------------------
 
-    def _send_and_wait(self, events: list[Event]) -> int:
+    def _send_and_wait(self, events: Iterable[Event]) -> int:
         """Send events and, if a processor is running, wait until the table reflects them. Return the broker time."""
         sent = self._send_events(events)
         deadline_s = time.monotonic() + _TABLE_TIMEOUT_S
         pending = {(message.topic(), message.partition() or 0): message.offset() or 0 for message in sent}
         if not has_members(self._admin, f"{self._log.prefix}processor"):
             deadline_s = 0.0
-        while pending := {
-            topic_partition: offset
-            for topic_partition, offset in pending.items()
-            if not self._is_in_table(*topic_partition, offset)
-        }:
+        while pending := {tp: offset for tp, offset in pending.items() if not self._is_in_table(*tp, offset)}:
             if time.monotonic() > deadline_s:
                 log.warning("no processor decides, so the calls that it has not forgotten yet stay in the log")
                 break
@@ -333,19 +320,17 @@ class ClusterArchiver:
 
     def _is_in_table(self, topic: str | None, partition: int, offset: int) -> bool:
         """Return whether the table's latest checkpoint covers the input record at `offset`."""
-        history, table = self._log.partition(partition), self._topic_metadata.table_topic
+        history, table = self._log.partition(partition), self._topics.table_topic
         bounds = history.bounds(table)
         for start in iter_search_starts(bounds):
-            if checkpoint_records := [
-                record for record in history.read(table, start, bounds.high_watermark) if record.key == CHECKPOINT_KEY
-            ]:
+            records = history.read(table, start, bounds.high_watermark)
+            if checkpoint_records := [record for record in records if record.key == CHECKPOINT_KEY]:
                 checkpoint = self._decode_checkpoint(partition, checkpoint_records[-1])
-                return checkpoint is not None and any(
-                    position.topic == topic and position.next_offset > offset for position in checkpoint.inputs
-                )
+                positions = () if checkpoint is None else checkpoint.inputs
+                return any(position.topic == topic and position.next_offset > offset for position in positions)
         return False
 
-    def _send_events(self, events: list[Event]) -> list[Message]:
+    def _send_events(self, events: Iterable[Event]) -> list[Message]:
         return self._send(
             (TOPIC_BY_EVENT_CLASS[type(event)], event.call_id.encode(), encode_event(event)) for event in events
         )
@@ -354,7 +339,7 @@ class ClusterArchiver:
         """Produce (unprefixed topic, key, value) records and return their delivery reports."""
         reports: list[tuple[KafkaError | None, Message]] = []
         for topic, key, value in records:
-            partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topic_metadata.partition_count)
+            partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topics.partition_count)
             produce = partial(self._producer.produce, self._log.prefix + topic, value, key, partition)
             call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
             self._producer.poll(0)
@@ -362,9 +347,8 @@ class ClusterArchiver:
             raise no_response_error("write to the log", f"{unacknowledged} records not acknowledged")
         for error, message in reports:
             if error is not None:
-                raise translate_kafka_error(
-                    f"write to {message.topic()}", error, f"WRITE on the topic {message.topic()}"
-                )
+                name = message.topic()
+                raise translate_kafka_error(f"write to {name}", error, f"WRITE on the topic {name}")
         return [message for _, message in reports]
 
     # ---- Segments ----------------------------------------------------------------------------------------------------
@@ -373,21 +357,18 @@ class ClusterArchiver:
         """Return where each partition of the live log starts: after the last segment's final checkpoint."""
         if (path := self._segments.last_segment) is None:
             return self._log.partitions
-        segment, extents = ExportSource(path), {}
+        segment = ExportSource(path)
+        extents = {}
         for partition, extent in segment.partitions.items():
-            begin, end = segment.partition(partition).bounds(self._topic_metadata.decisions_topic)
-            final_checkpoints = [
-                checkpoint for _, checkpoint in read_checkpoints(segment, partition, max(begin, end - 1), end)
-            ]
-            extents[partition] = Extent(final_checkpoints[-1] if final_checkpoints else extent.begins_after)
+            begin, end = segment.partition(partition).bounds(self._topics.decisions_topic)
+            final = [checkpoint for _, checkpoint in read_checkpoints(segment, partition, max(begin, end - 1), end)]
+            extents[partition] = Extent(final[-1] if final else extent.begins_after)
         return extents
 
     def _delete_archived_records(self, path: Path, progress: ProgressCallback) -> None:
         """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
         if self._recorded_directory != self._segments.directory:
-            self._send(
-                [(SCHEMAS, archive_location_key(self._topic_metadata).encode(), bytes(self._segments.directory))]
-            )
+            self._send([(SCHEMAS, archive_location_key(self._topics).encode(), bytes(self._segments.directory))])
             self._recorded_directory = self._segments.directory
         segment = ExportSource(path)
         for partition in self._log.partitions:
@@ -396,9 +377,8 @@ class ClusterArchiver:
                 if end > self._log.partition(partition).bounds(topic).earliest:
                     delete_before = [TopicPartition(topic, partition, end)]
                     [future] = self._admin.delete_records(delete_before, request_timeout=RESPONSE_TIMEOUT_S).values()
-                    wait_for_response(
-                        f"delete old records of {topic}[{partition}]", future, f"DELETE on the topic {topic}"
-                    )
+                    required_acl = f"DELETE on the topic {topic}"
+                    wait_for_response(f"delete old records of {topic}[{partition}]", future, required_acl)
 
 
 def _get_cut_limit(record: CallRecord) -> _CutLimit:
@@ -407,7 +387,7 @@ def _get_cut_limit(record: CallRecord) -> _CutLimit:
         # A call that never opened has no ToolCall offset, so fall back to its time.
         return _CutLimit(time_ms=record.opened_at_ms)
     name = record.call_id.removeprefix(ledgers.to_table_key(""))
-    if ledgers.is_ledger_key(record.call_id) and archive_marks.needs_only_newest_entry(name) and record.commit_seq:
+    if ledgers.is_ledger_key(record.call_id) and needs_only_newest_entry(name) and record.commit_seq:
         return _CutLimit(seq=record.commit_seq)
     return _CutLimit(offset=record.incarnation)
 

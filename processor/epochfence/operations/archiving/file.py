@@ -15,7 +15,7 @@ A crash at any step leaves a valid log. The next run repeats steps 3 and 4 for t
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from epochfence.engine.file.archiving import find_open_call_dependencies, find_s
 from epochfence.engine.file.decider import to_steady_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archive_commands, messages
-from epochfence.log.file.archive_commands import ArchiveCommandResult
+from epochfence.log.file.archive_commands import ArchiveCommandResult, encode_command_arguments
 from epochfence.log.file.database import FORMAT, LogFile
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import to_file_address
@@ -47,6 +47,7 @@ CommandSender = Callable[[bytes, bytes], ArchiveCommandResult]
 
 _DELETE_BATCH_SIZE = 1_000
 """Decisions deleted per command. The processor cannot decide events while it deletes."""
+_RECEIVE_BYTES = 256 << 10
 _RESPONSE_TIMEOUT_S = 120.0
 _READER_TIMEOUT_S = 60.0
 """How long to wait for readers that prevent truncation of the write-ahead log."""
@@ -67,9 +68,8 @@ class FileArchiver:
         self._path, self._older_than_ms = path, older_than_ms
         self._log = LogFile(path, prefix=prefix)
         if self._log.format < FORMAT:
-            raise UsageError(
-                f"{path} has the format of 0.2.0: run `epochfence compact --log {to_file_address(path)}` first"
-            )
+            address = to_file_address(path)
+            raise UsageError(f"{path} has the format of 0.2.0: run `epochfence compact --log {address}` first")
         self._partitions = range(self._log.topic_metadata.partition_count)
         self._source_log = FileSource(path)
         self._decoder = OutputDecoder(self._source_log.lookup)
@@ -81,40 +81,36 @@ class FileArchiver:
 
     def read_parameters(self) -> Parameters | None:
         """Return the parameters that the processor last ran with, or None if it has decided nothing yet."""
-        rows = [
-            row
-            for partition in self._partitions
-            for row in self._log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
-        ]
-        newest = max(
-            (self._decoder.decode_checkpoint(row[1]) for row in rows),
-            key=lambda checkpoint: checkpoint.stream_time_ms,
-            default=None,
-        )
+        rows = self._query_table('"key" = ?', CHECKPOINT_KEY)
+        checkpoints = (self._decoder.decode_checkpoint(value) for _, value, _ in rows)
+        newest = max(checkpoints, key=lambda checkpoint: checkpoint.stream_time_ms, default=None)
         return None if newest is None else Parameters(newest.retention_ms, newest.max_body_bytes)
+
+    def _query_table(self, condition: str, parameter: bytes | int) -> Iterator[tuple[bytes, bytes, int | None]]:
+        """Yield (key, value, closed_at_ms) for the matching epoch table rows of all partitions."""
+        for partition in self._partitions:
+            yield from self._log.query_table(partition, condition, parameter)
 
     def plan(self, now_ms: int) -> ArchiveResult:
         """Estimate what `run` would archive, without writing anything."""
-        parameters, age_ms = self.read_parameters(), self._older_than_ms
+        parameters = self.read_parameters()
+        age_ms = self._older_than_ms
         if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, parameters.retention_ms)
+        old_before_ms = now_ms - age_ms
         steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
         expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)
-        blocked_by = self._find_blockers(now_ms - age_ms)
+        blocked_by = self._find_blockers(old_before_ms)
         # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
-        result = ArchiveResult(expire_before_ms if blocked_by else steady_ms - age_ms, blocked_by=blocked_by)
-        result.open_call_ids = [
-            call_id for call_id in self._find_old_open_calls(now_ms - age_ms) if call_id not in blocked_by
-        ]
-        result.unexpired_count = sum(
-            self._log.count_closed_between(partition, expire_before_ms, now_ms - age_ms)
-            for partition in self._partitions
-        )
+        cutoff_ms = expire_before_ms if blocked_by else steady_ms - age_ms
+        open_ids = [call_id for call_id in self._find_old_open_calls(old_before_ms) if call_id not in blocked_by]
+        result = ArchiveResult(cutoff_ms, blocked_by=blocked_by, open_call_ids=open_ids)
         result.clock_jump_ms = now_ms - steady_ms
         for partition in self._partitions:
-            result.decision_count += self._log.find_offset_by_time(
-                "decisions", partition, result.cutoff_ms
-            ) - self._read_start_offset(partition)
+            result.unexpired_count += self._log.count_closed_between(partition, expire_before_ms, old_before_ms)
+        for partition in self._partitions:
+            end = self._log.find_offset_by_time("decisions", partition, cutoff_ms)
+            result.decision_count += end - self._log.start_offset("decisions", partition)
         return result
 
     def _find_blockers(self, cutoff_ms: int) -> list[str]:
@@ -122,31 +118,17 @@ class FileArchiver:
 
         These are closed calls with a late effect, and open calls that depend on records from before `cutoff_ms`.
         """
-        rows = [
-            row
-            for partition in self._partitions
-            for row in self._log.query_table(partition, "is_late AND +closed_at_ms < ?", cutoff_ms)
-        ]
-        late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
-        return [
-            call_id for _, call_id in sorted([*late, *find_open_call_dependencies(self._log, self._decoder, cutoff_ms)])
-        ]
+        # The unary + keeps SQLite from choosing an index on closed_at_ms.
+        rows = self._query_table("is_late AND +closed_at_ms < ?", cutoff_ms)
+        blockers = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
+        blockers += find_open_call_dependencies(self._log, self._decoder, cutoff_ms)
+        return [call_id for _, call_id in sorted(blockers)]
 
     def _find_old_open_calls(self, cutoff_ms: int) -> list[str]:
-        open_filter = 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY
-        calls = (
-            self._decoder.decode_record(row[1])
-            for partition in self._partitions
-            for row in self._log.query_table(partition, *open_filter)
-        )
-        return [
-            call_id
-            for opened_at_ms, call_id in sorted((call.opened_at_ms, call.call_id) for call in calls)
-            if opened_at_ms < cutoff_ms
-        ]
-
-    def _read_start_offset(self, partition: int) -> int:
-        return self._log.start_offset("decisions", partition)
+        rows = self._query_table('closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY)
+        calls = (self._decoder.decode_record(value) for _, value, _ in rows)
+        oldest_first = sorted((call.opened_at_ms, call.call_id) for call in calls)
+        return [call_id for opened_at_ms, call_id in oldest_first if opened_at_ms < cutoff_ms]
 
     def run(
         self,
@@ -162,25 +144,21 @@ class FileArchiver:
             # Check again under the lock: another run may have finished in the meantime.
             segments.validate_directory(self._source_log.archive_directory)
             progress("forgetting old calls")
-            expire_arguments = archive_commands.encode_command_arguments(
-                older_than_ms=self._older_than_ms, trust_clock=self._trust_clock
-            )
-            while send_command(archive_commands.EXPIRE, expire_arguments).has_more:
+            arguments = encode_command_arguments(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
+            while send_command(archive_commands.EXPIRE, arguments).has_more:
                 pass
             result = replace(self.plan(now_ms), decision_count=0)
             self._sweep(send_command)
             if segments.last_segment is not None:
                 result.decision_count += self._delete_archived_records(segments.last_segment, send_command, progress)
-            end_offsets = {
-                partition: self._find_end_offset(partition, result.cutoff_ms) for partition in self._partitions
-            }
-            while (path := segments.write_next(end_offsets, FileSource(self._path).partitions, progress)) is not None:
+            ends = {partition: self._find_end_offset(partition, result.cutoff_ms) for partition in self._partitions}
+            while (path := segments.write_next(ends, FileSource(self._path).partitions, progress)) is not None:
                 result.segments.append(path)
                 result.decision_count += self._delete_archived_records(path, send_command, progress)
             if without_bodies:
                 segments.erase_bodies(result.cutoff_ms, progress)
         progress("shortening the file")
-        while send_command(archive_commands.SHRINK, archive_commands.encode_command_arguments()).has_more:
+        while send_command(archive_commands.SHRINK, encode_command_arguments()).has_more:
             pass
         if without_bodies:
             progress("writing the file again")
@@ -189,10 +167,8 @@ class FileArchiver:
         return result
 
     def _vacuum(self, send_command: CommandSender) -> None:
-        response, deadline_s = (
-            send_command(archive_commands.VACUUM, archive_commands.encode_command_arguments()),
-            time.monotonic() + _READER_TIMEOUT_S,
-        )
+        response = send_command(archive_commands.VACUUM, encode_command_arguments())
+        deadline_s = time.monotonic() + _READER_TIMEOUT_S
         while response.has_more:
             if time.monotonic() > deadline_s:
                 raise ClusterError(
@@ -200,42 +176,36 @@ class FileArchiver:
                     "-wal: run the command again when that program has ended"
                 )
             time.sleep(0.2)
-            response = send_command(archive_commands.TRUNCATE_WAL, archive_commands.encode_command_arguments())
+            response = send_command(archive_commands.TRUNCATE_WAL, encode_command_arguments())
 
     def _sweep(self, send_command: CommandSender) -> None:
         """Delete the records that earlier runs retained for the table and that it no longer needs."""
         for partition in self._partitions:
             for topic in PACKED_TOPICS:
-                response = ArchiveCommandResult(self._log.start_offset(topic, partition) > 0)
+                response = ArchiveCommandResult(has_more=self._log.start_offset(topic, partition) > 0)
                 while response.has_more:
-                    response = send_command(
-                        archive_commands.SWEEP,
-                        archive_commands.encode_command_arguments(number=partition, topic=topic, start=response.result),
-                    )
+                    arguments = encode_command_arguments(number=partition, topic=topic, start=response.result)
+                    response = send_command(archive_commands.SWEEP, arguments)
 
     def _find_end_offset(self, partition: int, cutoff_ms: int) -> int:
         """Return the `decisions` offset to archive up to. The last transaction stays, because startup needs it."""
-        return min(
-            self._log.find_offset_by_time("decisions", partition, cutoff_ms),
-            self._log.end_offset("decisions", partition) - 1,
-        )
+        cutoff_offset = self._log.find_offset_by_time("decisions", partition, cutoff_ms)
+        return min(cutoff_offset, self._log.end_offset("decisions", partition) - 1)
 
     def _delete_archived_records(self, path: Path, send_command: CommandSender, progress: ProgressCallback) -> int:
         """Delete a segment's records from the log, and return the number of decisions deleted."""
-        segment, deleted, directory = ExportSource(path), 0, str(self._segments.directory)
+        segment = ExportSource(path)
+        directory = str(self._segments.directory)
+        deleted = 0
         for partition in self._partitions:
             progress(f"segment {path.name}, partition {partition}: deleting from the log")
-            begin = self._read_start_offset(partition)
+            begin = self._log.start_offset("decisions", partition)
             end = self._segments.compare_with_log(path, segment, partition)[segment.facts.decisions_topic]
-            batch_ends = [(begin, ""), *self._iter_batch_ends(partition, begin, end)]
-            for batch_end, chain_hash in batch_ends:
-                send_command(
-                    archive_commands.DROP,
-                    archive_commands.encode_command_arguments(
-                        number=partition, to=batch_end, chain=chain_hash, folder=directory
-                    ),
-                )
-            deleted += batch_ends[-1][0] - begin
+            # The first batch is empty. It records the archive's directory, even if there is nothing to delete.
+            for batch_end, chain_hash in [(begin, ""), *self._iter_batch_ends(partition, begin, end)]:
+                arguments = encode_command_arguments(number=partition, to=batch_end, chain=chain_hash, folder=directory)
+                send_command(archive_commands.DROP, arguments)
+            deleted += batch_end - begin
         return deleted
 
     def _iter_batch_ends(self, partition: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
@@ -254,32 +224,24 @@ def make_command_sender(path: Path, settings: Settings, last_parameters: Paramet
     """
     options = ProcessorOptions.from_settings(settings)
     if last_parameters is not None:
-        inherited = {
-            name: getattr(last_parameters, name)
-            for name in {"retention_ms", "max_body_bytes"} - settings.model_fields_set
-        }
+        unset_names = {"retention_ms", "max_body_bytes"} - settings.model_fields_set
+        inherited = {name: getattr(last_parameters, name) for name in unset_names}
         options = options._replace(parameters=options.parameters._replace(**inherited))
 
     def send_command(command: bytes, arguments: bytes) -> ArchiveCommandResult:
         # Connect once per command, because the processor streams all decisions to every connected client.
-        with closing(connect_to_processor(path, options)) as connection:
+        with closing(connect_to_processor(path, options)) as connection, suppress(OSError):
             parser = messages.MessageParser()
-            try:
-                connection.settimeout(None if command == archive_commands.VACUUM else _RESPONSE_TIMEOUT_S)
-                connection.sendall(
-                    messages.encode_append(
-                        messages.EventToAppend(0, archive_commands.ARCHIVE_COMMAND, command, arguments)
-                    )
-                )
-                while chunk := connection.recv(1 << 18):
-                    for message in parser.feed(chunk):
-                        if isinstance(message, messages.AppendAck):
-                            # The acknowledgement reuses `partition` for `has_more`, and `offset` for the result.
-                            return ArchiveCommandResult(bool(message.partition), message.offset)
-                        if isinstance(message, messages.AppendNack):
-                            raise message.error
-            except OSError:
-                pass
+            connection.settimeout(None if command == archive_commands.VACUUM else _RESPONSE_TIMEOUT_S)
+            request = messages.EventToAppend(0, archive_commands.ARCHIVE_COMMAND, command, arguments)
+            connection.sendall(messages.encode_append(request))
+            while chunk := connection.recv(_RECEIVE_BYTES):
+                for message in parser.feed(chunk):
+                    if isinstance(message, messages.AppendAck):
+                        # The acknowledgement reuses `partition` for `has_more`, and `offset` for the result.
+                        return ArchiveCommandResult(bool(message.partition), message.offset)
+                    if isinstance(message, messages.AppendNack):
+                        raise message.error
         raise ClusterError(f"the processor of {path} has ended or does not answer: run the command again")
 
     return send_command

@@ -87,11 +87,11 @@ class BlockingLedgers:
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[CallRecord, LedgerResponse, int]]:
         """Yield (ledger record, append response, timestamp) for each entry. Stop once every ledger is fully read."""
-        pending = {
-            key.removeprefix(ledgers.to_table_key("")).encode(): ledger_record
-            for key, ledger_record in self._records.items()
-        }
-        for log_record in decisions if pending else ():
+        if not self._records:
+            return
+        table_prefix = ledgers.to_table_key("")
+        pending = {key.removeprefix(table_prefix).encode(): record for key, record in self._records.items()}
+        for log_record in decisions:
             record = pending.get(log_record.key or b"")
             if record is None:
                 continue

@@ -108,9 +108,8 @@ class SegmentWriter:
         if directory.exists() and not os.access(directory, os.R_OK | os.X_OK):
             raise UsageError(f"{directory} cannot be read: run the command as the owner of this folder")
         if path is None:
-            if directory.exists() and any(
-                entry.name not in (_TEMP_NAME, "lost+found") for entry in directory.iterdir()
-            ):
+            ignored_names = _TEMP_NAME, "lost+found"
+            if directory.exists() and any(entry.name not in ignored_names for entry in directory.iterdir()):
                 raise UsageError(f"{directory} is not empty, and is no archive: name a new folder")
             if recorded_directory is not None and list_segments(recorded_directory):
                 raise UsageError(f"the archive of this log is in {recorded_directory}: name that folder, or move it")
@@ -169,23 +168,17 @@ class SegmentWriter:
                     break
         if not has_transactions:
             return None
-        name = format_segment_name(
-            1 if (last_segment := self.last_segment) is None else parse_segment_number(last_segment) + 1
-        )
+        previous = self.last_segment
+        name = format_segment_name(1 if previous is None else parse_segment_number(previous) + 1)
         return self._write_segment(_TruncatedLog(self._log, extents, ends), name, progress)
 
-    def _write_segment(self, source_log: Archive, name: str, progress: ProgressCallback) -> Path:
+    def _write_segment(self, log: Archive, name: str, progress: ProgressCallback) -> Path:
+        def on_progress(partition: int, topic: str, count: int) -> None:
+            progress(f"segment {name}, partition {partition}: {count:,} of {topic}")
+
         temp_path, path = self.directory / _TEMP_NAME, self.directory / name
-        ends = (
-            source_log.partition(partition).bounds(self._decisions_topic).high_watermark
-            for partition in source_log.partitions
-        )
-        export(
-            source_log,
-            temp_path,
-            RequestedRange(to_offset=max(ends)),
-            lambda partition, topic, count: progress(f"segment {name}, partition {partition}: {count:,} of {topic}"),
-        )
+        ends = (log.partition(partition).bounds(self._decisions_topic).high_watermark for partition in log.partitions)
+        export(log, temp_path, RequestedRange(to_offset=max(ends)), on_progress)
         progress(f"segment {name}: verifying")
         contradiction = prove(ExportSource(temp_path)).contradiction
         if contradiction is not None:

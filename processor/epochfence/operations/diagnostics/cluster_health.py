@@ -27,9 +27,8 @@ def require_acls(admin: AdminClient, role: Role, prefix: str, resource_types: Se
     The operator's WRITE ACLs are skipped, because only `resolve` needs them.
     """
     resolve_only = {acl for acl in get_required_acls("operator", prefix) if acl.operation == "WRITE"}
-    raise_for_missing_acls(
-        role, [acl for acl in find_missing_acls(admin, role, prefix, resource_types) if acl not in resolve_only]
-    )
+    missing = find_missing_acls(admin, role, prefix, resource_types)
+    raise_for_missing_acls(role, [acl for acl in missing if acl not in resolve_only])
 
 
 def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report: DoctorReport) -> None:
@@ -42,56 +41,45 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
     if controller is None:
         message = "the cluster has no controller, so no topic and no leader can change: check the controllers"
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", message)])
-    log_topics = [topic_name(settings.topic_prefix, name) for name in load_topic_specs()]
+    prefix = settings.topic_prefix
+    log_topics = [topic_name(prefix, name) for name in load_topic_specs()]
     for topic in (*log_topics, *_INTERNAL_TOPICS):
         if topic in metadata.topics:
-            report.add(_check_replicas(metadata.topics[topic], settings.topic_prefix))
+            report.add(_check_replicas(metadata.topics[topic], prefix))
     report.add(_check_internal_topics(metadata))
-    prefix = settings.topic_prefix
-    comparison = compare_topics(
-        admin, reader_config(settings, bootstrap), prefix, requirements=TopicRequirements.from_settings(settings)
-    )
-    report.add(
-        _diagnose_difference(difference, prefix) for difference in comparison.differences if not difference.is_schema
-    )
-    report.add(_diagnose_missing_schemas([difference for difference in comparison.differences if difference.is_schema]))
-    report.add(
-        Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", note) for note in comparison.format_warnings()
-    )
-    report.add(_check_clocks(admin, metadata, settings.topic_prefix))
+    config = reader_config(settings, bootstrap)
+    comparison = compare_topics(admin, config, prefix, requirements=TopicRequirements.from_settings(settings))
+    report.add(_diagnose_difference(diff, prefix) for diff in comparison.differences if not diff.is_schema)
+    report.add(_diagnose_missing_schemas([diff for diff in comparison.differences if diff.is_schema]))
+    warnings = comparison.format_warnings()
+    report.add(Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "topics", warning) for warning in warnings)
+    report.add(_check_clocks(admin, metadata, prefix))
 
 
 def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
     """Report partitions that are leaderless or under-replicated."""
     name = topic.topic or ""
-    spec = None
-    if name.startswith(prefix):
-        spec = load_topic_specs().get(name.removeprefix(prefix))
+    spec = load_topic_specs().get(name.removeprefix(prefix)) if name.startswith(prefix) else None
     for partition_id, partition in sorted(topic.partitions.items()):
         subject = f"{name}[{partition_id}]"
         out_of_sync = sorted(set(partition.replicas) - set(partition.isrs))
+        brokers = ", ".join(map(str, out_of_sync)) or "that had it"
         if partition.leader < 0:
-            message = f"it has no leader, so it cannot be read or written: start broker {_format_brokers(out_of_sync)}"
+            message = f"it has no leader, so it cannot be read or written: start broker {brokers}"
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
         elif spec is not None and len(partition.isrs) < _get_min_isr(spec.min_insync_replicas.cluster, partition):
             message = (
                 f"{len(partition.isrs)} of {len(partition.replicas)} copies are in sync, so no record can be written "
-                f"with acks=all: start broker {_format_brokers(out_of_sync)}"
+                f"with acks=all: start broker {brokers}"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC, subject, message)
         elif out_of_sync:
-            message = f"the copies on broker {_format_brokers(out_of_sync)} are not in sync: check that it runs and is not too slow"
+            message = f"the copies on broker {brokers} are not in sync: check that it runs and is not too slow"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED, subject, message)
 
 
 def _get_min_isr(replicated_min_isr: int, partition: PartitionMetadata) -> int:
-    if len(partition.replicas) > 1:
-        return replicated_min_isr
-    return 1
-
-
-def _format_brokers(brokers: list[int]) -> str:
-    return ", ".join(map(str, brokers)) or "that had it"
+    return replicated_min_isr if len(partition.replicas) > 1 else 1
 
 
 def _check_internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
@@ -100,9 +88,8 @@ def _check_internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
         return
     for name in _INTERNAL_TOPICS:
         topic = metadata.topics.get(name)
-        replica_count = 0
-        if topic:
-            replica_count = min((len(p.replicas) for p in topic.partitions.values()), default=0)
+        partitions = topic.partitions.values() if topic else ()
+        replica_count = min((len(partition.replicas) for partition in partitions), default=0)
         if 0 < replica_count < _SAFE_REPLICATION_FACTOR:
             message = (
                 f"it has {replica_count} copies on {len(metadata.brokers)} brokers, and every commit needs it: give it "
@@ -122,12 +109,9 @@ def _diagnose_missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Di
     """Report all missing schemas as one finding, because externally created topics lack all of them."""
     if missing:
         first = missing[0]
-        suffix = ""
-        if len(missing) > 1:
-            suffix = f", as are {len(missing) - 1} more"
-        yield Diagnosis(
-            Severity.WARNING, DiagnosisKind.TOPIC, first.topic, f"{first.what} is missing{suffix}: {first.remedy}"
-        )
+        suffix = f", as are {len(missing) - 1} more" if len(missing) > 1 else ""
+        message = f"{first.what} is missing{suffix}: {first.remedy}"
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.TOPIC, first.topic, message)
 
 
 def _check_clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
@@ -135,9 +119,7 @@ def _check_clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) ->
 
     A slow clock cannot be detected this way, because the record may simply be old.
     """
-    topics = [
-        name for name in (topic_name(prefix, short_name) for short_name in INPUT_TOPICS) if name in metadata.topics
-    ]
+    topics = [topic for name in INPUT_TOPICS if (topic := topic_name(prefix, name)) in metadata.topics]
     specs = {
         TopicPartition(topic, partition_id): _MAX_TIMESTAMP
         for topic in topics

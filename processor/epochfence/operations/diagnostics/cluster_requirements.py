@@ -35,13 +35,12 @@ def check_requirements(admin: AdminClient, settings: Settings, bootstrap: str, r
     config_by_broker = fetch_broker_settings(admin)
     topics = call_kafka(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S)).topics
     faults = list(find_broker_faults(config_by_broker, settings, topics))
-    report.add(
-        Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {fault.broker}", fault.message) for fault in faults
-    )
+    for fault in faults:
+        report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, f"broker {fault.broker}", fault.message)])
     if not all(VERIFICATION_SETTING in values for values in config_by_broker.values()):
         message = (
-            f"{VERIFICATION_SETTING} is not known, because the brokers do not show it to this user. It must be true, which is "
-            "the default from Kafka 3.6 on"
+            f"{VERIFICATION_SETTING} is not known, because the brokers do not show it to this user. It must be true, "
+            "which is the default from Kafka 3.6 on"
         )
         report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "brokers", message)])
     report.add(_check_topic_creation(admin, settings, bootstrap))
@@ -52,9 +51,8 @@ def check_requirements(admin: AdminClient, settings: Settings, bootstrap: str, r
             quotas = inspector.fetch_quotas()
             report.add(check_quotas(quotas, str(settings.kafka.get("client.id", "rdkafka"))))
             # Prefer a broker that returned its config, since it is known to respond.
-            max_versions = inspector.fetch_max_api_versions(
-                max(config_by_broker, key=lambda broker_id: bool(config_by_broker[broker_id]))
-            )
+            broker = max(config_by_broker, key=lambda broker_id: bool(config_by_broker[broker_id]))
+            max_versions = inspector.fetch_max_api_versions(broker)
             findings = list(check_api_versions(max_versions)) or list(_check_coordinators(admin, settings, inspector))
     except CannotAskError as error:
         message = f"its support for transactions and its quotas could not be checked ({error})"
@@ -71,17 +69,14 @@ def _check_topic_creation(admin: AdminClient, settings: Settings, bootstrap: str
         # The topics are presumably created by another principal.
         return
     except UsageError as error:
-        yield Diagnosis(
-            Severity.CRITICAL, DiagnosisKind.TOPIC, "topics", f"`epochfence topics apply` would fail: {error}"
-        )
+        message = f"`epochfence topics apply` would fail: {error}"
+        yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOPIC, "topics", message)
 
 
 def check_api_versions(max_versions: Mapping[int, int]) -> Iterator[Diagnosis]:
     """Report unsupported features. `max_versions` maps each API key to the highest version the broker supports."""
-    missing_features = {
-        feature for key, (version, feature) in _REQUIRED_APIS.items() if max_versions.get(key, -1) < version
-    }
-    for feature in sorted(missing_features):
+    missing = {feature for key, (version, feature) in _REQUIRED_APIS.items() if max_versions.get(key, -1) < version}
+    for feature in sorted(missing):
         consequence = "no new log can be created" if feature == "ids of topics" else "no processor can work"
         message = f"it does not offer {feature}, so {consequence} on it: use another cluster or service tier"
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", message)
@@ -100,9 +95,9 @@ def _check_coordinators(admin: AdminClient, settings: Settings, inspector: Trans
         yield _diagnose_missing_coordinator("groups", "__consumer_offsets", "offsets.topic")
 
 
-def _diagnose_missing_coordinator(coordinator_type: str, topic: str, setting_prefix: str) -> Diagnosis:
+def _diagnose_missing_coordinator(kind: str, topic: str, setting_prefix: str) -> Diagnosis:
     message = (
-        f"the cluster has no coordinator for {coordinator_type}, so no processor can start: check that its brokers run, and that "
+        f"the cluster has no coordinator for {kind}, so no processor can start: check that its brokers run, and that "
         f"there are at least as many as {setting_prefix}.replication.factor"
     )
     return Diagnosis(Severity.CRITICAL, DiagnosisKind.INTERNAL_TOPIC, topic, message)
@@ -113,6 +108,7 @@ def check_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
     applicable = [
         quota for quota in quotas if "ip" not in quota.entity and quota.entity.get("client-id") in (None, client_id)
     ]
+    # Default quotas, which name no user or client, come first.
     for quota in sorted(applicable, key=lambda quota: any(quota.entity.values()))[:_MAX_QUOTAS_SHOWN]:
         subject = ", ".join(f"{kind} {name}" if name else f"every {kind}" for kind, name in quota.entity.items())
         limits = ", ".join(f"{name} is {value:,.0f}" for name, value in sorted(quota.limits.items()))

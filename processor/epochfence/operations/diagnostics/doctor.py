@@ -34,7 +34,6 @@ from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.operations.consumer_group_lag import (
     InputOffsets,
-    InputPartition,
     check_deleted_inputs,
     check_lag,
     check_members,
@@ -42,19 +41,9 @@ from epochfence.operations.consumer_group_lag import (
     fetch_input_offsets,
     get_member_name,
 )
-from epochfence.operations.diagnostics.cluster_health import (
-    check_cluster,
-    list_call_partitions,
-    list_input_partitions,
-    require_acls,
-)
+from epochfence.operations.diagnostics import cluster_health, open_transactions
 from epochfence.operations.diagnostics.cluster_requirements import check_requirements
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
-from epochfence.operations.diagnostics.open_transactions import (
-    check_stable_offsets,
-    check_transactions,
-    fetch_open_transactions,
-)
 from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inputs
 from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import Settings
@@ -63,6 +52,7 @@ from epochfence.system.clock import wall_clock_ms
 SAMPLE_INTERVAL_S = 3.0
 """Longer than a commit takes. `commit_interval_ms` is added to it."""
 _HTTP_TIMEOUT_S = 5.0
+_MAX_RESPONSE_BYTES = 64 << 10
 _INTEGRITY_CHECK_MAX_BYTES = 100 << 20
 """An integrity check reads every page, which takes under a second up to this size."""
 _LOW_DISK_SPACE_BYTES = 256 << 20
@@ -83,15 +73,16 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     TopicRequirements.from_settings(settings)
     has_coordinators = check_requirements(admin, settings, bootstrap, report)
     meets_requirements = report.is_healthy
-    require_acls(admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,))
-    check_cluster(admin, settings, bootstrap, report)
+    cluster_health.require_acls(
+        admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,)
+    )
+    cluster_health.check_cluster(admin, settings, bootstrap, report)
     report.add(_check_schema_registry(settings))
     if not has_coordinators:
         return report
     try:
-        topic_metadata = fetch_topic_metadata(
-            admin, reader_config(settings, bootstrap), settings.topic_prefix, reject_copy=True
-        )
+        config = reader_config(settings, bootstrap)
+        topic_metadata = fetch_topic_metadata(admin, config, settings.topic_prefix, reject_copy=True)
     except LogError as error:
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
         return report
@@ -110,29 +101,32 @@ def _check_processing(
     admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts, report: DoctorReport
 ) -> None:
     """Sample offsets and open transactions twice, then check the consumer group, its lag and the pending calls."""
-    group = f"{settings.topic_prefix}processor"
+
+    def has_record(topic: str, partition: int, start: int, end: int) -> bool:
+        history = KafkaHistory(partition, admin, reader_config(settings, bootstrap))
+        return next(iter(history.read(topic, start, end)), None) is not None
+
     prefix = settings.topic_prefix
-    inputs = list_input_partitions(topic_metadata.partition_count, prefix)
-    topic_partitions = list_call_partitions(topic_metadata.partition_count, prefix)
+    group = f"{prefix}processor"
+    inputs = cluster_health.list_input_partitions(topic_metadata.partition_count, prefix)
+    topic_partitions = cluster_health.list_call_partitions(topic_metadata.partition_count, prefix)
     interval_s = SAMPLE_INTERVAL_S + settings.commit_interval_ms / 1000
     offsets_config = group_offsets_config(settings, bootstrap, stable=False)
     before = fetch_input_offsets(admin, offsets_config, inputs)
-    open_before, listing_error = fetch_open_transactions(settings, bootstrap, topic_partitions)
+    open_before, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, topic_partitions)
     time.sleep(interval_s)
     after = fetch_input_offsets(admin, offsets_config, inputs)
     open_after: list[OpenTransaction] = []
     if listing_error is None:
-        open_after, listing_error = fetch_open_transactions(settings, bootstrap, topic_partitions)
+        open_after, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, topic_partitions)
     description = fetch_group_description(admin, group)
-    report.details["group"] = {
-        "name": group,
-        "state": description.state.name,
-        "members": {
-            get_member_name(member): get_owned_partitions(topic_metadata, member.assignment.topic_partitions)
-            for member in description.members
-        },
+
+    partitions_by_member = {
+        get_member_name(member): get_owned_partitions(topic_metadata, member.assignment.topic_partitions)
+        for member in description.members
     }
-    report.details["lag"] = [_lag_to_json(tp, offsets) for tp, offsets in sorted(after.items())]
+    report.details["group"] = {"name": group, "state": description.state.name, "members": partitions_by_member}
+    report.details["lag"] = [_lag_to_json(*tp, offsets) for tp, offsets in sorted(after.items())]
     report.details["transactions"] = [transaction._asdict() for transaction in open_after]
     # If partitions were added later, the assignor splits the inputs, and only `tool-calls` determines ownership.
     if find_extra_partitions(admin, topic_metadata):
@@ -140,34 +134,18 @@ def _check_processing(
     report.add(check_members(group, description, inputs))
     report.add(check_deleted_inputs(after))
     if description.members:
-        report.add(check_lag(before, after, interval_s, _make_record_probe(admin, settings, bootstrap)))
-    report.add(check_transactions(open_before, open_after, after))
+        report.add(check_lag(before, after, interval_s, has_record))
+    report.add(open_transactions.check_transactions(open_before, open_after, after))
     if listing_error is not None:
-        report.add(check_stable_offsets(before, after, interval_s, listing_error))
-    slots = {get_member_name(member) for member in description.members}
-    report.add(_check_readiness(settings, slots))
+        report.add(open_transactions.check_stable_offsets(before, after, interval_s, listing_error))
+    report.add(_check_readiness(settings, set(partitions_by_member)))
     report.add(check_waiting_calls(settings, bootstrap, wall_clock_ms()))
     report.add(check_rejected_inputs(settings, bootstrap, wall_clock_ms()))
 
 
-def _lag_to_json(tp: InputPartition, offsets: InputOffsets) -> dict[str, Any]:
-    return {
-        "topic": tp[0],
-        "partition": tp[1],
-        **offsets._asdict(),
-        "lag": offsets.lag,
-        "held_back": offsets.held_back,
-    }
-
-
-def _make_record_probe(admin: AdminClient, settings: Settings, bootstrap: str) -> Any:
-    """Return a function that tests whether an offset range contains a committed record."""
-
-    def has_record(topic: str, partition: int, start: int, end: int) -> bool:
-        history = KafkaHistory(partition, admin, reader_config(settings, bootstrap))
-        return next(iter(history.read(topic, start, end)), None) is not None
-
-    return has_record
+def _lag_to_json(topic: str, partition: int, offsets: InputOffsets) -> dict[str, Any]:
+    derived = {"lag": offsets.lag, "held_back": offsets.held_back}
+    return {"topic": topic, "partition": partition, **offsets._asdict(), **derived}
 
 
 # ---- HTTP checks -----------------------------------------------------------------------------------------------------
@@ -189,9 +167,7 @@ def _probe_url(url: str) -> str | None:
         with urllib.request.urlopen(f"{scheme}://{rest.rpartition('@')[2]}", timeout=_HTTP_TIMEOUT_S):
             return None
     except urllib.error.HTTPError as error:
-        if error.code < 500:
-            return None
-        return f"HTTP {error.code}"
+        return None if error.code < 500 else f"HTTP {error.code}"
     except (OSError, ValueError) as error:
         return _describe_error(error)
 
@@ -228,16 +204,14 @@ def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
     """Return (why the worker is not ready or None, its Kafka clients that are throttled by a quota)."""
     try:
         with urllib.request.urlopen(url, timeout=_HTTP_TIMEOUT_S) as response:
-            return None, _parse_list_field(response.read(65_536), "throttled")
+            return None, _parse_list_field(response.read(_MAX_RESPONSE_BYTES), "throttled")
     except urllib.error.HTTPError as error:
-        body = error.read(65_536)
+        body = error.read(_MAX_RESPONSE_BYTES)
         reason = "; ".join(_parse_list_field(body, "why")) or f"HTTP {error.code}"
         return f"it is not ready ({reason}): see its log", _parse_list_field(body, "throttled")
     except (OSError, ValueError) as error:
-        return (
-            f"it does not answer ({_describe_error(error)}): check that it runs, and that metrics_address is right",
-            [],
-        )
+        reason = _describe_error(error)
+        return f"it does not answer ({reason}): check that it runs, and that metrics_address is right", []
 
 
 def _parse_list_field(body: bytes, field: str) -> list[str]:
@@ -252,22 +226,18 @@ def _parse_list_field(body: bytes, field: str) -> list[str]:
 
 def _check_file(settings: Settings, path: Path, report: DoctorReport, whole_file: bool) -> None:
     with LogFile(path, prefix=settings.topic_prefix) as log:
+        partitions = range(log.topic_metadata.partition_count)
         report.details["file"] = {
             "bytes": path.stat().st_size,
             "free_bytes": shutil.disk_usage(path.parent).free,
             "processor": fetch_processor_pid(path),
-            "records": {
-                topic: sum(log.end_offset(topic, partition) for partition in range(log.topic_metadata.partition_count))
-                for topic in TOPICS
-            },
+            "records": {topic: sum(log.end_offset(topic, partition) for partition in partitions) for topic in TOPICS},
         }
         report.add(_check_file_system(path, report.details["file"]["free_bytes"]))
-        should_check_integrity = whole_file or path.stat().st_size <= _INTEGRITY_CHECK_MAX_BYTES
-        if not should_check_integrity:
+        if not whole_file and path.stat().st_size > _INTEGRITY_CHECK_MAX_BYTES:
             message = "it is large, so it was not searched for damage: `epochfence doctor --whole-file` does that"
             report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), message)])
-        corruption = log.check_integrity() if should_check_integrity else ""
-        if corruption:
+        elif corruption := log.check_integrity():
             message = f"SQLite finds damage ({corruption}): restore it from a copy, or export what can be read"
             report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), message)])
             return
@@ -281,7 +251,6 @@ def _check_file_system(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
     except UsageError as error:
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
     if free_bytes < _LOW_DISK_SPACE_BYTES:
-        message = (
-            f"its disk has {free_bytes >> 20:,} MiB left, and the log grows: make room, or run `epochfence archive`"
-        )
+        free_mib = free_bytes >> 20
+        message = f"its disk has {free_mib:,} MiB left, and the log grows: make room, or run `epochfence archive`"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.FILE, str(path), message)

@@ -50,14 +50,11 @@ def check_transactions(
         blocked_timeouts = find_blocked_timeouts((transaction.topic, transaction.partition), offsets)
         if blocked_timeouts is not None:
             description += f", as does {blocked_timeouts[0]}[{blocked_timeouts[1]}]"
+        # Blocked timeouts are urgent, so then it suffices that the transaction was open in both samples.
         is_slow = age_s > _LONG_OPEN_S or (blocked_timeouts is not None and previous is not None)
         if transaction.hanging and previous is not None and previous.hanging:
-            yield Diagnosis(
-                Severity.CRITICAL,
-                DiagnosisKind.HANGING_TRANSACTION,
-                subject,
-                f"{description}; {_suggest_fix(transaction, age_s)}",
-            )
+            message = f"{description}; {_suggest_fix(transaction, age_s)}"
+            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION, subject, message)
         elif transaction.timeout_ms is None and not transaction.hanging and is_slow:
             message = f"{description}; to see its owner, use a user with DESCRIBE on all transactional ids"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, subject, message)
@@ -84,10 +81,8 @@ def _suggest_fix(transaction: OpenTransaction, age_s: float) -> str:
             "no coordinator knows it now. Do not abort it yet, because it may still commit. Run `epochfence doctor` "
             f"again when it is {_MAX_TRANSACTION_TIMEOUT_S / 60:.0f} minutes old"
         )
-    options = (
-        f"--topic {transaction.topic} --partition {transaction.partition} --start-offset {transaction.start_offset}"
-    )
-    abort_command = f"`kafka-transactions.sh abort {options}`"
+    options = f"--topic {transaction.topic} --partition {transaction.partition}"
+    abort_command = f"`kafka-transactions.sh abort {options} --start-offset {transaction.start_offset}`"
     if transaction.state in _ABORTED_STATES:
         return f"its coordinator has aborted it, but the partition does not know that. End it with {abort_command}"
     if transaction.transactional_id is None:
@@ -105,10 +100,8 @@ def _suggest_fix(transaction: OpenTransaction, age_s: float) -> str:
 
 def _describe_transaction(transaction: OpenTransaction, age_s: float, offsets: InputOffsets | None) -> str:
     since = datetime.fromtimestamp(transaction.since_ms / 1000, UTC).isoformat(timespec="seconds")
-    if transaction.transactional_id is None:
-        name = "an unknown transactional id"
-    else:
-        name = f"transactional id {transaction.transactional_id}"
+    owner = transaction.transactional_id
+    name = "an unknown transactional id" if owner is None else f"transactional id {owner}"
     offset_details = ""
     if offsets is not None:
         offset_details = f", last stable offset {offsets.stable}, high watermark {offsets.high_watermark}"

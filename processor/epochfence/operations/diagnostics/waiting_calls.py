@@ -9,13 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from epochfence.audit.archive import open_source_log
+from epochfence.audit.archive import Archive, open_source_log
 from epochfence.audit.escalated_calls import find_tools_without_undo, read_unfinished_calls
-from epochfence.audit.render.messages import (
-    format_alert,
-    format_non_final_undo_warning,
-    format_outstanding_effects,
-)
+from epochfence.audit.render.messages import format_alert, format_non_final_undo_warning, format_outstanding_effects
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import EpochfenceError, LogError
@@ -54,17 +50,14 @@ class _CallSummary(NamedTuple):
 def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
     """Report outstanding effects and overdue undos. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, "epoch-table")
-    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
     calls: list[_CallSummary] = []
     try:
-        log = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
+        log = _open_with_timeout(settings, address)
         for partition in log.partitions:
             calls_by_key: dict[bytes | None, _CallSummary] = {}
             for log_record, record in read_unfinished_calls(log, partition):
                 calls_by_key.pop(log_record.key, None)
-                call = None
-                if record is not None:
-                    call = _summarize_call(partition, record, now_ms)
+                call = None if record is None else _summarize_call(partition, record, now_ms)
                 if call is not None and (call.is_undo_overdue or call.may_have_effect):
                     calls_by_key[log_record.key] = call
             # Only use fully read partitions, because a later record may supersede an earlier one.
@@ -79,6 +72,12 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
     overdue = [call for call in calls if call.is_undo_overdue]
     if overdue:
         yield _diagnose_overdue_undos(overdue, topic, now_ms)
+
+
+def _open_with_timeout(settings: Settings, address: str) -> Archive:
+    """Return a log reader that raises Stopped once the scan timeout has passed."""
+    deadline = time.monotonic() + _SCAN_TIMEOUT_S
+    return open_source_log(settings, address, lambda: time.monotonic() > deadline)
 
 
 def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
@@ -100,13 +99,11 @@ def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSum
 
 
 def _diagnose_outstanding_effects(
-    settings: Settings, bootstrap: str, calls: list[_CallSummary], topic: str
+    settings: Settings, address: str, calls: list[_CallSummary], topic: str
 ) -> Iterator[Diagnosis]:
     """Report effects that may still exist. This is critical unless all of them are being undone."""
     late_calls = [call for call in calls if call.has_late_effect]
-    report = None
-    if late_calls:
-        report = _build_audit_report(settings, bootstrap, late_calls)
+    report = _build_audit_report(settings, address, late_calls) if late_calls else None
     if report is not None:
         # Only the decisions show whether a flagged effect landed before or after its undo succeeded.
         outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
@@ -119,17 +116,9 @@ def _diagnose_outstanding_effects(
         yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, message)
         return
     flagged_by_tool = Counter[str | None](call.tool for call in calls if call.is_flagged)
-    yield Diagnosis(
-        Severity.CRITICAL,
-        DiagnosisKind.MAY_STAND,
-        topic,
-        format_alert(
-            count_by_tool,
-            flagged_by_tool,
-            _read_tools_without_undo(settings, bootstrap, calls),
-            format_log_options(settings, bootstrap),
-        ),
-    )
+    tools_without_undo = _read_tools_without_undo(settings, address, calls)
+    message = format_alert(count_by_tool, flagged_by_tool, tools_without_undo, format_log_options(settings, address))
+    yield Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, topic, message)
     if report is None:
         return
     for tool_calls in report.not_final:
@@ -137,21 +126,19 @@ def _diagnose_outstanding_effects(
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 
 
-def _read_tools_without_undo(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> set[str]:
-    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
+def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_CallSummary]) -> set[str]:
     try:
-        log = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        log = _open_with_timeout(settings, address)
         return find_tools_without_undo(log, ((call.tool, call.call_id, call.opened_at_ms) for call in calls))
     except (EpochfenceError, Stopped):
         return set()
 
 
-def _build_audit_report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> Report | None:
+def _build_audit_report(settings: Settings, address: str, calls: Iterable[_CallSummary]) -> Report | None:
     """Audit the log from when the oldest of these calls opened. Return None on a timeout or error."""
-    deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
     since_ms = min(call.opened_at_ms for call in calls)
     try:
-        log = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        log = _open_with_timeout(settings, address)
         return make_report(log, sorted({call.partition for call in calls}), TimeRange(since_ms))
     except (EpochfenceError, Stopped):
         return None

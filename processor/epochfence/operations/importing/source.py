@@ -27,6 +27,7 @@ from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, en
 
 ProgressCallback = Callable[[str], None]
 _PROGRESS_EVERY = 2_000
+_MAX_OFFSET = 1 << 62
 
 
 class ImportSource:
@@ -39,7 +40,8 @@ class ImportSource:
         self.manifest = read_manifest(directory)
         self._export = ExportSource(directory)
         self._progress = progress
-        self.topic_metadata, self.decoder = self._export.facts, OutputDecoder(self._export.lookup)
+        self.topic_metadata = self._export.facts
+        self.decoder = OutputDecoder(self._export.lookup)
         if self.manifest.prefix != prefix:
             raise UsageError(
                 f"the topics of {directory} have the prefix {self.manifest.prefix!r}, and topic_prefix is {prefix!r}. "
@@ -87,18 +89,11 @@ class ImportSource:
         latest_ms = last_checkpoint.stream_time_ms
         # Timestamp the timeouts after all undecided inputs, so that a pending result is processed first.
         for position in last_checkpoint.inputs:
-            for record in history.read(position.topic, max(0, position.next_offset - 1), 1 << 62):
+            for record in history.read(position.topic, max(0, position.next_offset - 1), _MAX_OFFSET):
                 latest_ms = max(latest_ms, record.timestamp_ms)
         first_offset = history.bounds(self._export.prefix + "timeouts").high_watermark
-        return [
-            LogRecord(
-                offset,
-                latest_ms + 1,
-                running_call.call_id.encode(),
-                encode_event(_build_timeout(running_call, latest_ms + 1)),
-            )
-            for offset, running_call in enumerate(running.values(), first_offset)
-        ]
+        calls = enumerate(running.values(), first_offset)
+        return [_build_timeout_record(decision, offset, latest_ms + 1) for offset, decision in calls]
 
     def _read_decisions(self, partition: int) -> Iterator[LogRecord]:
         bounds = self._export.partition(partition).bounds(self.topic_metadata.decisions_topic)
@@ -120,11 +115,8 @@ class ImportSource:
         name = self._export.prefix + topic
         for record in history.read(name, *history.bounds(name)):
             if topic == EPOCH_TABLE and record.key == CHECKPOINT_KEY and record.value is not None:
-                yield record._replace(
-                    value=encode_checkpoint(
-                        _replace_topic_ids(self.decoder.decode_checkpoint(record.value), target_metadata)
-                    )
-                )
+                checkpoint = _replace_topic_ids(self.decoder.decode_checkpoint(record.value), target_metadata)
+                yield record._replace(value=encode_checkpoint(checkpoint))
             else:
                 yield record
         if topic == "timeouts":
@@ -132,12 +124,10 @@ class ImportSource:
 
     def read_schemas(self) -> dict[bytes, bytes]:
         """Return the writer schemas by record key, except those from a schema registry, which are in the manifest."""
-        value_by_key = {
-            record.key: record.value for record in self._read_adapted_records(SCHEMAS, 0, self.topic_metadata)
-        }
+        latest = {record.key: record.value for record in self._read_adapted_records(SCHEMAS, 0, self.topic_metadata)}
         return {
             key: value
-            for key, value in value_by_key.items()
+            for key, value in latest.items()
             if key and value is not None and not key.startswith(REGISTRY_KEY_PREFIX)
         }
 
@@ -146,7 +136,8 @@ class ImportSource:
         checkpoint = self.decoder.peek(value).checkpoint
         if checkpoint is None:
             return value
-        encode = checkpoint_encoders().get(value[2:FRAME_BYTES])
+        schema_fingerprint = value[2:FRAME_BYTES]
+        encode = checkpoint_encoders().get(schema_fingerprint)
         if encode is None or not value.endswith(encode(checkpoint)):
             raise UsageError("the export has decisions in a form that this version cannot write: use a newer one")
         return value.removesuffix(encode(checkpoint)) + encode(_replace_topic_ids(checkpoint, target_metadata))
@@ -162,8 +153,8 @@ def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicFacts) -> C
     )
 
 
-def _build_timeout(decision: Decision, timestamp_ms: int) -> Timeout:
-    event_id = f"{decision.call_id}@{decision.incarnation}:import:{decision.live_epoch}"
-    return Timeout(
-        event_id, decision.call_id, decision.live_epoch, decision.incarnation, Cause.WATCHDOG, "import", timestamp_ms
-    )
+def _build_timeout_record(decision: Decision, offset: int, timestamp_ms: int) -> LogRecord:
+    call_id, epoch = decision.call_id, decision.live_epoch
+    event_id = f"{call_id}@{decision.incarnation}:import:{epoch}"
+    timeout = Timeout(event_id, call_id, epoch, decision.incarnation, Cause.WATCHDOG, "import", timestamp_ms)
+    return LogRecord(offset, timestamp_ms, call_id.encode(), encode_event(timeout))

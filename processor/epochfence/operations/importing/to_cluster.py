@@ -31,7 +31,6 @@ from epochfence.settings import Settings
 
 _TIMESTAMP_TYPE = "message.timestamp.type"
 _TIMESTAMPED_TOPICS = (DECISIONS, *INPUT_TOPICS)
-_FLUSH_S = 120.0
 
 
 class ClusterImport:
@@ -42,12 +41,10 @@ class ClusterImport:
         self._bootstrap = bootstrap
         self._prefix = settings.topic_prefix
         self._admin = open_admin(settings, bootstrap)
-        consumer_config = reader_config(settings, bootstrap)
-        self._topic_metadata = fetch_topic_metadata(self._admin, consumer_config, self._prefix)
-        self._histories = [
-            KafkaHistory(partition, self._admin, consumer_config, lambda: False)
-            for partition in range(self._topic_metadata.partition_count)
-        ]
+        config = reader_config(settings, bootstrap)
+        self._topic_metadata = fetch_topic_metadata(self._admin, config, self._prefix)
+        partitions = range(self._topic_metadata.partition_count)
+        self._histories = [KafkaHistory(partition, self._admin, config, lambda: False) for partition in partitions]
         self._require_no_processors()
         if not self._was_interrupted():
             for topic in (*_TIMESTAMPED_TOPICS, EPOCH_TABLE):
@@ -69,9 +66,8 @@ class ClusterImport:
         resources = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMESTAMPED_TOPICS]
         for topic, future in self._admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S).items():
             required_acl = f"DESCRIBE_CONFIGS on the topic {topic.name}"
-            entry = wait_for_response(f"ask for the settings of {topic.name}", future, required_acl).get(
-                _TIMESTAMP_TYPE
-            )
+            config = wait_for_response(f"ask for the settings of {topic.name}", future, required_acl)
+            entry = config.get(_TIMESTAMP_TYPE)
             if entry is not None and entry.value == "CreateTime":
                 return True
         return False
@@ -94,17 +90,16 @@ class ClusterImport:
             writer.run_steps(self._prefix + topic, steps_by_partition)
         # The table is keyed, so writing it again after an interruption is harmless.
         for partition in partitions:
-            writer.append(
-                self._prefix + EPOCH_TABLE, partition, source.read_records(EPOCH_TABLE, partition, self._topic_metadata)
-            )
+            records = source.read_records(EPOCH_TABLE, partition, self._topic_metadata)
+            writer.append(self._prefix + EPOCH_TABLE, partition, records)
         self._set_timestamp_type("LogAppendTime")
 
     def _validate_source(self, source: ImportSource) -> None:
         count = source.topic_metadata.partition_count
         if count != self._topic_metadata.partition_count:
             raise UsageError(
-                f"the export has {count} partitions, and the topics have {self._topic_metadata.partition_count}: create them "
-                f"with `epochfence topics apply --partitions {count}`. Nothing was written"
+                f"the export has {count} partitions, and the topics have {self._topic_metadata.partition_count}: "
+                f"create them with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
         if source.kafka_import_blocker is not None:
             raise UsageError(f"{source.kafka_import_blocker}: import the export into a file. Nothing was written")
@@ -121,19 +116,16 @@ class ClusterImport:
                 raise self._not_empty_error(topic)
             written_count += 1
         # Use a fresh, lazy iterator. Reusing `expected` would keep the files of all topics open at once.
-        return plan_write_steps(
-            islice(source.read_records(topic, partition, self._topic_metadata), written_count, None), end
-        )
+        records = source.read_records(topic, partition, self._topic_metadata)
+        return plan_write_steps(islice(records, written_count, None), end)
 
     def _set_timestamp_type(self, value: str) -> None:
         names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]
         entry = ConfigEntry(_TIMESTAMP_TYPE, value, incremental_operation=AlterConfigOpType.SET)
         resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
-        for topic, future in self._admin.incremental_alter_configs(
-            resources, request_timeout=RESPONSE_TIMEOUT_S
-        ).items():
-            wait_for_response(
-                f"set {_TIMESTAMP_TYPE} of {topic.name}", future, f"ALTER_CONFIGS on the topic {topic.name}"
-            )
+        futures = self._admin.incremental_alter_configs(resources, request_timeout=RESPONSE_TIMEOUT_S)
+        for topic, future in futures.items():
+            required_acl = f"ALTER_CONFIGS on the topic {topic.name}"
+            wait_for_response(f"set {_TIMESTAMP_TYPE} of {topic.name}", future, required_acl)
         brokers = call_kafka("list the brokers", lambda: self._admin.list_topics(names[0], RESPONSE_TIMEOUT_S)).brokers
         wait_for_every_broker(self._admin, list(brokers), {name: {_TIMESTAMP_TYPE: value} for name in names})

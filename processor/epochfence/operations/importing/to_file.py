@@ -61,15 +61,13 @@ def _require_no_wal(path: Path) -> None:
 
 
 def _write_schemas(source: ImportSource, log: LogFile) -> None:
-    existing_keys = {key for _, _, key, _ in log.read_rows(SCHEMAS, 0, 0, MAX_OFFSET)}
-    missing = [pair for pair in source.read_schemas().items() if pair[0] not in existing_keys]
-    missing += [
-        (REGISTRY_KEY_PREFIX + name.encode(), text.encode()) for name, text in source.manifest.registry_schemas.items()
-    ]
+    existing = {key for _, _, key, _ in log.read_rows(SCHEMAS, 0, 0, MAX_OFFSET)}
+    missing = [(key, schema) for key, schema in source.read_schemas().items() if key not in existing]
+    for name, text in source.manifest.registry_schemas.items():
+        missing.append((REGISTRY_KEY_PREFIX + name.encode(), text.encode()))
     with log.transaction():
-        log.append(
-            SCHEMAS, 0, [(offset, wall_clock_ms(), *pair) for offset, pair in enumerate(missing, len(existing_keys))]
-        )
+        rows = [(offset, wall_clock_ms(), key, schema) for offset, (key, schema) in enumerate(missing, len(existing))]
+        log.append(SCHEMAS, 0, rows)
 
 
 def _write_partition(source: ImportSource, log: LogFile, partition: int) -> None:
@@ -84,18 +82,15 @@ def _write_partition(source: ImportSource, log: LogFile, partition: int) -> None
     for batch in _iter_batches(source.read_records(EPOCH_TABLE, partition, log.topic_metadata)):
         with log.transaction():
             for timestamp_ms, records in groupby(batch, attrgetter("timestamp_ms")):
-                value_by_key: dict[bytes, bytes | None] = {}
+                latest: dict[bytes, bytes | None] = {}
                 for _, _, key, value in records:
-                    value_by_key.pop(key or b"", None)
-                    value_by_key[key or b""] = value
+                    latest.pop(key or b"", None)  # so that the rows are ordered by their last write
+                    latest[key or b""] = value
                 rows = [
-                    parse_table_row(key, value, source.decoder)
-                    for key, value in value_by_key.items()
-                    if value is not None
+                    parse_table_row(key, value, source.decoder) for key, value in latest.items() if value is not None
                 ]
-                log.write_table(
-                    partition, timestamp_ms, rows, [key for key, value in value_by_key.items() if value is None]
-                )
+                deleted_keys = [key for key, value in latest.items() if value is None]
+                log.write_table(partition, timestamp_ms, rows, deleted_keys)
 
 
 def _iter_batches(records: Iterable[LogRecord]) -> Iterator[list[LogRecord]]:

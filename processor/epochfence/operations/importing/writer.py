@@ -6,6 +6,7 @@ recreates each gap with a transaction:
 - A gap of one offset: commit the preceding record in a transaction, whose commit marker fills the gap.
 - A longer gap: write empty records and abort. The abort marker fills the last offset.
 
+For records at offsets 0, 2 and 6, it commits 0 (marker at 1), writes 2, aborts 3 and 4 (marker at 5), and writes 6.
 Transactions cost several round trips, so each one serves all partitions of the topic.
 """
 
@@ -52,13 +53,12 @@ def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[
         # An aborted transaction takes at least two offsets: a record and its marker.
         if gap < 0 or gap == 1:
             raise UsageError(
-                f"a record cannot get its offset {record.offset}, because its partition ends at {end_offset}: an import was "
-                "stopped inside a transaction. Delete the topics, create them again, and import again"
+                f"a record cannot get its offset {record.offset}, because its partition ends at {end_offset}: "
+                "an import was stopped inside a transaction. Delete the topics, create them again, and import again"
             )
         if gap:
-            yield WriteStep(
-                WriteMode.ABORTED, record._replace(key=None, value=None), range(end_offset, record.offset - 1)
-            )
+            filler = record._replace(key=None, value=None)
+            yield WriteStep(WriteMode.ABORTED, filler, range(end_offset, record.offset - 1))
         end_offset = record.offset + 1
         if next_record is not None and next_record.offset == end_offset + 1:
             yield WriteStep(WriteMode.COMMITTED, record, range(record.offset, end_offset))
@@ -81,24 +81,20 @@ class ImportWriter:
         self._transactional_producer: Producer | None = None
         if has_gaps:
             config = import_gap_config(settings, bootstrap)
-            self._transactional_producer = open_client(Producer, config)
+            self._transactional_producer = producer = open_client(Producer, config)
             required_acl = f"WRITE on the transactional id {config['transactional.id']}"
-            call_kafka(
-                "begin transactions", partial(self._transactional_producer.init_transactions, _TIMEOUT_S), required_acl
-            )
+            call_kafka("begin transactions", partial(producer.init_transactions, _TIMEOUT_S), required_acl)
 
     def append(self, topic: str, partition: int, records: Iterable[LogRecord]) -> None:
         """Write records whose offsets and times do not matter."""
         for record in records:
-            self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), None)
+            self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), offset=None)
         self._flush(self._producer, topic)
 
     def run_steps(self, topic: str, steps: Mapping[int, Iterator[WriteStep]]) -> None:
         """Advance every partition to its next gap, fill those gaps together, and repeat until all steps are done."""
         while steps:
-            next_steps = {
-                partition: self._write_until_gap(topic, partition, remaining) for partition, remaining in steps.items()
-            }
+            next_steps = {partition: self._write_until_gap(topic, partition, steps[partition]) for partition in steps}
             self._flush(self._producer, topic)
             gap_steps = {partition: step for partition, step in next_steps.items() if step is not None}
             for mode in (WriteMode.COMMITTED, WriteMode.ABORTED):
@@ -138,27 +134,19 @@ class ImportWriter:
             time.sleep(_MARKER_POLL_S)
         raise no_response_error(f"write to {topic}", "a transaction marker was not written")
 
-    def _send(
-        self, producer: Producer, topic: str, partition: int, record: LogRecord, expected_offset: int | None
-    ) -> None:
-        """Produce a record. If `expected_offset` is set, verify its offset and timestamp on delivery."""
+    def _send(self, producer: Producer, topic: str, partition: int, record: LogRecord, offset: int | None) -> None:
+        """Produce a record. If `offset` is set, verify on delivery that it got that offset and kept its timestamp."""
+        _, timestamp_ms, key, value = record
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
             if error is not None:
                 self._failures.append(translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}"))
-            elif expected_offset is not None and (message.offset(), message.timestamp()[1]) != (
-                expected_offset,
-                record.timestamp_ms,
-            ):
-                reason = (
-                    f"{topic}[{partition}]@{expected_offset} got another offset or time: another program writes there"
-                )
+            elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, timestamp_ms):
+                reason = f"{topic}[{partition}]@{offset} got another offset or time: another program writes there"
                 self._failures.append(ClusterError(f"{reason}. Delete the topics, and import again"))
 
         def produce() -> None:
-            producer.produce(
-                topic, record.value, record.key, partition, on_delivery=on_delivery, timestamp=record.timestamp_ms
-            )
+            producer.produce(topic, value, key, partition, on_delivery=on_delivery, timestamp=timestamp_ms)
 
         while not self._failures:
             try:

@@ -27,11 +27,7 @@ from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Logger
-from epochfence.operations.publishing.decision_positions import (
-    PositionFile,
-    PublishPosition,
-    build_position_header,
-)
+from epochfence.operations.publishing.decision_positions import PositionFile, PublishPosition, build_position_header
 from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
 from epochfence.operations.publishing.decision_topics import DecisionTopics, ResumeState
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
@@ -79,9 +75,8 @@ class DecisionPublisher:
         self._initial_state: ResumeState | None = self._topics.fetch_resume_state(self._position_file)
         self._schema_id = None
         if options.is_avro:
-            self._schema_id = register_schema(
-                settings, self._topics.target, read_published_decision_schema(), should_stop
-            )
+            schema = read_published_decision_schema()
+            self._schema_id = register_schema(settings, self._topics.target, schema, should_stop)
         self.state_path = path
 
     def run(self) -> None:
@@ -114,12 +109,9 @@ class DecisionPublisher:
                     self._position_file.save(state.ids, state.positions)
                     next_save_s = time.monotonic() + _SAVE_INTERVAL_S
                 self._publish_batch(batch.records, state, encoder, writer)
-                lagging -= {
-                    partition
-                    for partition, offset in batch.delivered_offsets.items()
-                    if offset >= end_offsets[partition]
-                }
-                self._status.record_published(batch.delivered_offsets, is_caught_up=not lagging)
+                delivered = batch.delivered_offsets
+                lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
+                self._status.record_published(delivered, is_caught_up=not lagging)
         self._position_file.save(state.ids, state.positions)
         if not self._should_stop():
             self._topics.check_not_recreated(state)
@@ -140,15 +132,11 @@ class DecisionPublisher:
         return max(first, position.offset)
 
     def _publish_batch(
-        self,
-        sealed_records: list[CommittedRecord],
-        state: ResumeState,
-        encoder: DecisionRecordEncoder,
-        writer: GaplessWriter,
+        self, records: list[CommittedRecord], state: ResumeState, encoder: DecisionRecordEncoder, writer: GaplessWriter
     ) -> None:
         """Publish new decisions and advance `state.positions`, which must not be saved if this raises."""
         written = 0
-        for record in sealed_records:
+        for record in records:
             decision, partition, offset, _ = decode_committed(self._topics.source, record, self._decoder)
             last_seq, _, published_seq = state.positions.get(partition, (0, 0, 0))
             if decision.seq <= last_seq:
@@ -168,7 +156,5 @@ class DecisionPublisher:
         """Raise LogError for deleted decisions, or only warn if the state file had no position for the partition."""
         gap = f"{self._topics.source}[{partition}]: seq {first_seq} to {last_seq} are archived or deleted"
         if partition in state.saved_partitions:
-            raise LogError(
-                f"{gap}, and may not be published. To continue without them, delete {self._position_file.path}"
-            )
+            raise LogError(f"{gap}, and may not be published. To continue without them, delete {self.state_path}")
         log.warning("decisions may be left out", why=gap, what_to_do="`epochfence audit` also reads the archive")

@@ -66,33 +66,28 @@ class DecisionTopics:
     def fetch_resume_state(self, position_file: PositionFile) -> ResumeState:
         """Create the target topic if needed, and read the state. Raises UsageError if the topic is unsuitable."""
         prefix = self._settings.topic_prefix
-        topic_metadata = fetch_topic_metadata(self._admin, self._reader_config, prefix)
-        ensure_topic(
-            self._admin,
-            load_published_decisions_spec(),
-            prefix,
-            self._bootstrap,
-            TopicRequirements.from_settings(self._settings),
-        )
+        metadata = fetch_topic_metadata(self._admin, self._reader_config, prefix)
+        spec = load_published_decisions_spec()
+        ensure_topic(self._admin, spec, prefix, self._bootstrap, TopicRequirements.from_settings(self._settings))
         source, target = fetch_topic_descriptions(self._admin, [self.source, self.target], RESPONSE_TIMEOUT_S)
-        if len(target.partitions) < topic_metadata.partition_count:
+        if len(target.partitions) < metadata.partition_count:
             raise UsageError(
-                f"the log has {topic_metadata.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
+                f"the log has {metadata.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
                 "add the missing partitions"
             )
         config = self._fetch_target_config()
         if "compact" in config.get("cleanup.policy", ""):
             raise UsageError(f"{self.target} is compacted, and would lose decisions: set its cleanup.policy to delete")
-        target_id = NO_TOPIC_ID if topic_metadata.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
-        ids = TopicIds(topic_metadata.decisions_topic_id, target_id)
+        target_id = NO_TOPIC_ID if metadata.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
+        ids = TopicIds(metadata.decisions_topic_id, target_id)
         file_positions = position_file.load(ids)
         return ResumeState(
             described_ids=[str(source.topic_id), str(target.topic_id)],
             ids=ids,
             max_bytes=get_max_record_bytes(int(config.get(MESSAGE_LIMIT, 0)) or None),
-            positions=self._find_positions(ids, file_positions, topic_metadata.partition_count),
+            positions=self._find_positions(ids, file_positions, metadata.partition_count),
             # Fetched after the positions, so that no position can lie beyond the bounds.
-            source_bounds=self._fetch_bounds(self.source, topic_metadata.partition_count),
+            source_bounds=self._fetch_bounds(self.source, metadata.partition_count),
             saved_partitions=frozenset(file_positions),
         )
 
@@ -116,20 +111,16 @@ class DecisionTopics:
         self, ids: TopicIds, file_positions: dict[int, PublishPosition], partition_count: int
     ) -> dict[int, PublishPosition]:
         bounds = self._fetch_bounds(self.target, partition_count)
-        topic_positions = {
-            last_record.partition(): self._parse_position(last_record, ids)
-            for last_record in self._fetch_last_records(bounds)
-        }
+        last_records = self._fetch_last_records(bounds)
+        published = {record.partition(): self._parse_position(record, ids) for record in last_records}
         positions = {
-            partition: choose_position(
-                topic_positions.get(partition), file_positions.get(partition), was_written=end > 0
-            )
+            partition: choose_position(published.get(partition), file_positions.get(partition), was_written=end > 0)
             for partition, (_, end) in bounds.items()
         }
         return {partition: position for partition, position in positions.items() if position is not None}
 
     def _fetch_last_records(self, bounds: dict[int, Bounds]) -> list[Message]:
-        """The last record of each published partition that has one."""
+        """Return the last record of each published partition that has one."""
         unread = {partition: end - 1 for partition, (first, end) in bounds.items() if end > first}
         last_records: list[Message] = []
         reader = CommittedReader(lookup_config(self._settings, self._bootstrap), self.target)
@@ -162,10 +153,10 @@ class DecisionTopics:
                 f"ones for repeats: delete {self.target}, and the next start fills it again"
             )
         if is_avro(last_record.value() or b"") != self._is_avro:
-            existing_format = "json" if self._is_avro else "avro"
+            old_format = "json" if self._is_avro else "avro"
             raise UsageError(
-                f"{self.target} has records in the format {existing_format}, and its consumers would stop at another: use "
-                f"--format {existing_format}, or delete the topic, and the next start fills it again"
+                f"{self.target} has records in the format {old_format}, and its consumers would stop at another: use "
+                f"--format {old_format}, or delete the topic, and the next start fills it again"
             )
         return position
 

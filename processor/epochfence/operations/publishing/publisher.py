@@ -25,13 +25,7 @@ from epochfence.audit.archive import default_extents
 from epochfence.audit.summaries import fetch_input_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decode_committed
-from epochfence.log.interface import (
-    Bounds,
-    CommittedRecord,
-    LogRecord,
-    PartitionHistory,
-    get_lookback_offset,
-)
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
@@ -50,18 +44,13 @@ from epochfence.log.kafka.topic_setup import ensure_outcomes_topic
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import PUBLISHED_DECISIONS, topic_name
 from epochfence.logger import Logger
+from epochfence.operations.publishing import target
 from epochfence.operations.publishing.decision_publisher import DecisionPublisher
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.state_files import check_state_option
 from epochfence.operations.publishing.status import PublisherStatus, serve_status
 from epochfence.operations.publishing.store import OutcomeStore
-from epochfence.operations.publishing.target import (
-    get_max_record_bytes,
-    register_schema,
-    require_publisher_acls,
-    translate_write_error,
-)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
@@ -69,7 +58,7 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import read_outcome_schema
 from epochfence.wire.routing import partition_for_key
 
-__all__ = ["PublisherOptions", "publish"]
+__all__ = ["PublisherOptions", "publish", "publish_topics"]
 
 log = Logger()
 
@@ -111,29 +100,23 @@ def publish_topics(
 
     outcome_status = PublisherStatus()
     decision_status = PublisherStatus(PUBLISHED_DECISIONS, "epochfence_publisher_decisions")
-    statuses = [
-        status
-        for status, is_enabled in ((outcome_status, options.outcomes), (decision_status, options.decisions))
-        if is_enabled
-    ]
+    statuses = [outcome_status] if options.outcomes else []
+    if options.decisions:
+        statuses.append(decision_status)
     with ExitStack() as stack, serve_status(statuses, settings, bootstrap, options.metrics_address), suppress(Stopped):
         # Set up both before either writes. The decision publisher goes first, because it rejects a format change.
         if options.decisions:
             stop_check = decision_status.with_heartbeat(is_stopped_or_failed)
-            decision_publisher = DecisionPublisher(
-                settings, bootstrap, options, stop_check, stack, status=decision_status
-            )
+            decisions = DecisionPublisher(settings, bootstrap, options, stop_check, stack, status=decision_status)
         if options.outcomes:
             stop_check = outcome_status.with_heartbeat(is_stopped_or_failed)
-            outcome_publisher = _OutcomePublisher(
-                settings, bootstrap, options, stop_check, stack, status=outcome_status
-            )
+            outcomes = _OutcomePublisher(settings, bootstrap, options, stop_check, stack, status=outcome_status)
         # Decisions have their own thread, so they do not wait for the much slower outcomes.
         with ThreadPoolExecutor(1, "decisions") as pool:
             if options.decisions:
-                decision_future = pool.submit(run, decision_publisher, decision_status)
+                decision_future = pool.submit(run, decisions, decision_status)
             if options.outcomes:
-                run(outcome_publisher, outcome_status)
+                run(outcomes, outcome_status)
             if options.decisions:
                 decision_future.result()
     return {topic_name(prefix, status.topic): status.written for status in statuses}
@@ -216,56 +199,39 @@ class _OutcomePublisher:
         self._follow = options.follow
         self._should_stop = should_stop
         self._status = status
+        prefix = settings.topic_prefix
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
-        require_publisher_acls(admin, settings.topic_prefix, unused_topics=[PUBLISHED_DECISIONS])
+        target.require_publisher_acls(admin, prefix, unused_topics=[PUBLISHED_DECISIONS])
         self._source_log = stack.enter_context(closing(_SourceLog(settings, bootstrap, admin, should_stop)))
-        self._topic = ensure_outcomes_topic(
-            admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings)
-        )
+        self._topic = ensure_outcomes_topic(admin, prefix, bootstrap, TopicRequirements.from_settings(settings))
         future = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
         description = wait_for_response(f"describe {self._topic}", future, format_describe_acl(self._topic))
         schema_id = (
-            register_schema(settings, self._topic, read_outcome_schema(), should_stop) if options.is_avro else None
+            target.register_schema(settings, self._topic, read_outcome_schema(), should_stop)
+            if options.is_avro
+            else None
         )
-        self._encoder = OutcomeRecordEncoder(
-            get_max_record_bytes(fetch_min_message_limit(admin, [self._topic])), schema_id
-        )
+        max_bytes = target.get_max_record_bytes(fetch_min_message_limit(admin, [self._topic]))
+        self._encoder = OutcomeRecordEncoder(max_bytes, schema_id)
         source_id = self._source_log.facts.decisions_topic_id
-        path = options.get_state_path(settings.topic_prefix, source_id)
+        path = options.get_state_path(prefix, source_id)
         target_id = NO_TOPIC_ID if source_id == NO_TOPIC_ID else str(description.topic_id)
-        store = OutcomeStore(
-            path,
-            f"{source_id} {target_id}",
-            stores_results=options.with_answers,
-            schema_id=schema_id,
-            prefix=settings.topic_prefix,
-        )
+        topic_ids = f"{source_id} {target_id}"
+        store = OutcomeStore(path, topic_ids, stores_results=options.with_answers, schema_id=schema_id, prefix=prefix)
         self._store = stack.enter_context(store)
         self._partition_count = store.pin_partition_count(target_id, len(description.partitions))
         self.state_path = path
 
     def run(self) -> None:
         """Resume from the saved positions, and publish until stopped or, without `follow`, caught up."""
-        topic = self._source_log.facts.decisions_topic
-        decoder = OutputDecoder(self._source_log.lookup)
-        bounds = {
-            partition: self._source_log.partition(partition).bounds(topic) for partition in self._source_log.partitions
-        }
-        saved_positions = self._store.load_positions()
-        positions = {partition: saved_positions.get(partition, first) for partition, (first, _) in bounds.items()}
-        for partition, (first, end) in bounds.items():
-            if not first <= positions[partition] <= end:
-                raise LogError(f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, is gone")
-        if truncated := [
-            partition for partition in bounds if partition not in saved_positions and bounds[partition].earliest > 0
-        ]:
-            log.warning(
-                "earlier decisions are archived or deleted, so their calls are left out",
-                partitions=",".join(map(str, truncated)),
-                what_to_do="`epochfence audit` reads the archive's folder too",
-            )
-        lagging = {partition for partition, offset in positions.items() if offset < bounds[partition].high_watermark}
+        source = self._source_log
+        topic = source.facts.decisions_topic
+        decoder = OutputDecoder(source.lookup)
+        bounds = {partition: source.partition(partition).bounds(topic) for partition in source.partitions}
+        positions = self._load_positions(topic, bounds)
+        ends = {partition: end for partition, (_, end) in bounds.items()}
+        lagging = {partition for partition, offset in positions.items() if offset < ends[partition]}
         self._status.record_start(topic, positions)
         read_to: dict[int, int] = {}
         seal_filter = SealFilter(topic, decoder, positions)
@@ -276,27 +242,37 @@ class _OutcomePublisher:
         ):
             reader.assign(
                 {
-                    partition: get_lookback_offset(offset, bounds[partition].earliest)
-                    for partition, offset in positions.items()
+                    partition: get_lookback_offset(positions[partition], first)
+                    for partition, (first, _) in bounds.items()
                 }
             )
             while not self._should_stop():
                 batch = seal_filter.add_batch(reader.fetch())
                 if batch.resume_offsets:
-                    self._store.apply_decisions(
-                        list(self._pair_with_events(batch.records, decoder)), batch.resume_offsets
-                    )
+                    decisions = list(self._pair_with_events(batch.records, decoder))
+                    self._store.apply_decisions(decisions, batch.resume_offsets)
                 read_to |= batch.delivered_offsets
-                lagging -= {
-                    partition
-                    for partition, offset in batch.delivered_offsets.items()
-                    if offset >= bounds[partition].high_watermark
-                }
+                lagging -= {partition for partition, offset in read_to.items() if offset >= ends[partition]}
                 if not lagging:
                     self._publish_due_calls(producer)
                     self._status.record_published(read_to)
                     if not self._follow:
                         return
+
+    def _load_positions(self, topic: str, bounds: dict[int, Bounds]) -> dict[int, int]:
+        """Return each partition's saved offset, else its earliest. Raises LogError if one is out of bounds."""
+        saved = self._store.load_positions()
+        positions = {partition: saved.get(partition, first) for partition, (first, _) in bounds.items()}
+        for partition, (first, end) in bounds.items():
+            if not first <= positions[partition] <= end:
+                raise LogError(f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, is gone")
+        if truncated := [partition for partition, (first, _) in bounds.items() if partition not in saved and first > 0]:
+            log.warning(
+                "earlier decisions are archived or deleted, so their calls are left out",
+                partitions=",".join(map(str, truncated)),
+                what_to_do="`epochfence audit` reads the archive's folder too",
+            )
+        return positions
 
     def _pair_with_events(
         self, records: list[CommittedRecord], decoder: OutputDecoder
@@ -319,20 +295,19 @@ class _OutcomePublisher:
             while len(producer):
                 self._poll(producer)
             if errors:
-                raise translate_write_error(self._topic, errors[0])
+                raise target.translate_write_error(self._topic, errors[0])
             self._store.mark_published(due)
             self._status.written += len(values)
 
     def _produce(self, producer: EventProducer, key: bytes, value: bytes, on_delivery: DeliveryCallback) -> None:
+        partition = partition_for_key(key, self._partition_count)
         while True:
             try:
-                return producer.produce(
-                    self._topic, value, key, partition_for_key(key, self._partition_count), on_delivery
-                )
+                return producer.produce(self._topic, value, key, partition, on_delivery)
             except BufferError:
                 self._poll(producer)
             except KafkaException as error:
-                raise translate_write_error(self._topic, error.args[0]) from None
+                raise target.translate_write_error(self._topic, error.args[0]) from None
 
     def _poll(self, producer: EventProducer) -> None:
         producer.poll(_POLL_TIMEOUT_S)

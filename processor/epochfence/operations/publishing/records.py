@@ -11,6 +11,7 @@ from typing import Any
 import fastavro
 
 from epochfence.stories import Story
+from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.data_files import read_outcome_schema
 
 _MAX_TEXT_LENGTH = 4_000
@@ -46,7 +47,7 @@ class OutcomeRecordEncoder:
         buffer = io.BytesIO()
         result = None if result is None else _dump_json(result)
         fastavro.schemaless_writer(buffer, self._schema, fields | {"answer": result})
-        return b"\0" + self._schema_id.to_bytes(4, "big") + buffer.getvalue()
+        return CONFLUENT_MAGIC + self._schema_id.to_bytes(4, "big") + buffer.getvalue()
 
 
 def _is_portable(value: Any, max_depth: int = _MAX_JSON_DEPTH) -> bool:
@@ -63,9 +64,7 @@ def _is_portable(value: Any, max_depth: int = _MAX_JSON_DEPTH) -> bool:
 
 
 def _truncate(value: Any) -> Any:
-    if isinstance(value, str):
-        return value[:_MAX_TEXT_LENGTH]
-    return value
+    return value[:_MAX_TEXT_LENGTH] if isinstance(value, str) else value
 
 
 def _dump_json(value: Any) -> str:

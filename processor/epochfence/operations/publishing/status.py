@@ -51,8 +51,9 @@ class PublisherStatus(Collector):
         self._published_offsets: dict[int, int] = {}
         self._end_offsets: Mapping[int, int] = {}
         self._polled_at_s = now_s()
-        self._catch_up_target: tuple[Mapping[int, int], float] = ({}, now_s())
-        """(end offsets, poll time) of an earlier poll. Under steady traffic, the latest offsets are never reached."""
+        self._target_offsets: Mapping[int, int] = {}
+        """The end offsets of an earlier poll. Under steady traffic, the latest ones are never reached."""
+        self._target_polled_at_s = now_s()
         self._published_until_s = now_s()
         """All decisions from before this moment are published."""
 
@@ -89,10 +90,12 @@ class PublisherStatus(Collector):
             self._end_offsets = end_offsets
             self._polled_at_s = now_s()
             if self._has_published(end_offsets):
-                self._catch_up_target = end_offsets, self._polled_at_s
-            if self._has_published(self._catch_up_target[0]):
-                self._published_until_s = self._catch_up_target[1]
-                self._catch_up_target = end_offsets, self._polled_at_s
+                self._published_until_s = self._polled_at_s
+            elif self._has_published(self._target_offsets):
+                self._published_until_s = self._target_polled_at_s
+            else:
+                return
+            self._target_offsets, self._target_polled_at_s = end_offsets, self._polled_at_s
 
     def _has_published(self, end_offsets: Mapping[int, int]) -> bool:
         return self._not_ready_reason is None and all(
@@ -200,8 +203,7 @@ def _poll_end_offsets(status: PublisherStatus, settings: Settings, bootstrap: st
         with suppress(EpochfenceError, KafkaException):
             if admin is None:
                 admin = create_reconnecting_admin(admin_config(settings, bootstrap))
-            status.record_end_offsets(
-                {partition: end for (_, partition), end in fetch_stable_offsets(admin, status.topic_partitions).items()}
-            )
+            ends = fetch_stable_offsets(admin, status.topic_partitions)
+            status.record_end_offsets({partition: end for (_, partition), end in ends.items()})
     if admin is not None:
         close_admin(admin)

@@ -29,7 +29,7 @@ from epochfence.stories import State, Story
 
 log = Logger()
 
-_APPLICATION_ID = 0x45465042
+_APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
 _SUMMARY_ADAPTER = TypeAdapter(Story)
 _TABLES = {
     "purpose": "text TEXT",
@@ -56,9 +56,7 @@ class _StoreConfig(NamedTuple):
     def parse(cls, text: str) -> "_StoreConfig | None":
         # Release 0.3.0 appended a list of Story's fields. It can be ignored, because newer fields have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
-        if len(parts) != len(cls._fields):
-            return None
-        return cls(*parts)
+        return cls(*parts) if len(parts) == len(cls._fields) else None
 
 
 class OutcomeStore:
@@ -186,11 +184,9 @@ class OutcomeStore:
         if not summary.has_state:
             return
         result = summary.answer if self._stores_results else None
-        summary_json = _SUMMARY_ADAPTER.dump_json(replace(summary, arguments=None, answer=None), exclude_defaults=True)
+        encoded = _SUMMARY_ADAPTER.dump_json(replace(summary, arguments=None, answer=None), exclude_defaults=True)
         previous = self._load_summary(summary.call_id)
-        self._database.execute(
-            "REPLACE INTO stories VALUES (?, ?, ?)", (summary.call_id.encode(), summary_json, result)
-        )
+        self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", (summary.call_id.encode(), encoded, result))
         if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
             return
         if is_undo(summary.call_id):
@@ -209,9 +205,7 @@ class OutcomeStore:
 
     def _load_summary(self, call_id: str) -> Story | None:
         row = self._load_row(call_id)
-        if row is None:
-            return None
-        return _parse_summary(*row)
+        return None if row is None else _parse_summary(*row)
 
     def _load_all_summaries(self, call_id: str) -> list[Story]:
         """Return every call that has used this id, oldest first."""
@@ -243,7 +237,8 @@ def _parse_summary(summary_json: bytes, result: bytes | None) -> Story:
 
 
 def _precedence(summary: Story) -> tuple[bool, bool, int]:
-    return summary.state in (State.DONE, State.KEPT), summary.state.is_open, summary.seq
+    has_effect = summary.state in (State.DONE, State.KEPT)
+    return has_effect, summary.state.is_open, summary.seq
 
 
 def _is_publishable(summary: Story) -> bool:
