@@ -43,11 +43,10 @@ class DashboardCounts(NamedTuple):
 
 
 class DashboardSnapshot(NamedTuple):
-    waiting: list[Story]
-    """The escalated calls."""
+    escalated: list[Story]
     counts: DashboardCounts | None
     """None until the time window has been read."""
-    trouble: str
+    stale_reason: str
     """Why the data may be stale, or ""."""
     groups: list[EscalatedGroup]
 

@@ -1,7 +1,7 @@
 """Group calls by tool and cause, so that an outage takes a few dashboard rows however many calls it affects.
 
-A `Story` is a call's summary, and an escalated call is one that needs an operator. A cause may have several *wordings*:
-variants of its error message.
+A `Story` is a call's summary, and an escalated call is one that needs an operator. A cause may have several *variants*:
+different forms of its error message.
 """
 
 from collections import defaultdict
@@ -12,7 +12,7 @@ from epochfence.audit.outcome_counts import Group
 from epochfence.stories import State, Story
 from epochfence.stories.causes import cause_key, mask_ids, narrow_cause_key
 
-_MAX_WORDINGS = 8
+_MAX_VARIANTS = 8
 """More variants than this suggest that the messages embed names or ids, so the cause is not split."""
 
 
@@ -21,9 +21,9 @@ class EscalatedGroup(NamedTuple):
 
     tool: str
     key: str
-    calls: int
+    call_count: int
     oldest: Story
-    wordings: int
+    variant_count: int
 
 
 def group_escalated(summaries: Sequence[Story]) -> list[EscalatedGroup]:
@@ -33,14 +33,14 @@ def group_escalated(summaries: Sequence[Story]) -> list[EscalatedGroup]:
         by_cause[summary.tool, cause_key(summary)].append(summary)
     groups = []
     for (tool, key), cause_summaries in by_cause.items():
-        by_wording: dict[str, list[Story]] = defaultdict(list)
+        by_variant: dict[str, list[Story]] = defaultdict(list)
         for summary in cause_summaries:
-            by_wording[narrow_cause_key(summary)].append(summary)
-        if 1 < len(by_wording) <= _MAX_WORDINGS:
-            groups += [EscalatedGroup(tool, subkey, len(calls), calls[0], 1) for subkey, calls in by_wording.items()]
+            by_variant[narrow_cause_key(summary)].append(summary)
+        if 1 < len(by_variant) <= _MAX_VARIANTS:
+            groups += [EscalatedGroup(tool, subkey, len(calls), calls[0], 1) for subkey, calls in by_variant.items()]
         else:
-            groups.append(EscalatedGroup(tool, key, len(cause_summaries), cause_summaries[0], len(by_wording)))
-    return sorted(groups, key=lambda group: -group.calls)
+            groups.append(EscalatedGroup(tool, key, len(cause_summaries), cause_summaries[0], len(by_variant)))
+    return sorted(groups, key=lambda group: -group.call_count)
 
 
 def merge_other_problems(groups: Iterable[Group]) -> list[Group]:

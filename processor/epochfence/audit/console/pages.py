@@ -30,15 +30,15 @@ from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]
 
-_DASHBOARD_MAX_ROWS = 10
+_DASHBOARD_MAX_CALLS = 10
 _MAX_EXPANDED_CALLS = 20
 _MAX_SEARCH_RESULTS = 1_000
 """Capped because each results page has to load the summaries of all earlier pages."""
 _LIST_DEFAULTS: dict[str, Any] = {
     "is_search": False,
     "is_conversation": False,
-    "within_words": 0,
-    "steps": (),
+    "partial_matches": 0,
+    "commands": (),
     "page": None,
     "now_ms": None,
 }
@@ -65,8 +65,8 @@ class PageRenderer:
         return render_page(
             "console",
             served=True,
-            view=snapshot,
-            most_lines=_DASHBOARD_MAX_ROWS,
+            snapshot=snapshot,
+            max_calls=_DASHBOARD_MAX_CALLS,
             group_command=partial(format_resolve_by_cause, log_options=self._log_options),
             now_ms=now_ms,
             window_ms=self._follower.window_ms,
@@ -80,20 +80,20 @@ class PageRenderer:
         tool, cause = query.get("tool"), query.get("cause")
         summaries = [
             summary
-            for summary in snapshot.waiting
+            for summary in snapshot.escalated
             if tool in (None, summary.tool) and (cause is None or has_cause(summary, cause))
         ]
         page = Page.nearest(parse_page_number(query), len(summaries))
         notes = ["The longest wait comes first." if summaries else "There are none."]
-        if snapshot.trouble:
-            notes.append(f"{snapshot.trouble}. This page may be out of date.")
+        if snapshot.stale_reason:
+            notes.append(f"{snapshot.stale_reason}. This page may be out of date.")
         commands = []
         if summaries and tool is not None and cause is not None:
             dry_run = format_resolve_by_cause(tool, cause, self._log_options)
             commands = [SuggestedCommand("The dry run for these calls", dry_run)]
         heading = ": ".join(filter(None, ("Calls that need a person", tool, cause)))
         rows = summaries[page.rows]
-        return self._render(heading, rows, notes, page=page, query=query, steps=commands, now_ms=wall_clock_ms())
+        return self._render(heading, rows, notes, page=page, query=query, commands=commands, now_ms=wall_clock_ms())
 
     def render_search(self, log: Archive, query: Query) -> str:
         """Run the same search as `epochfence audit find`."""
@@ -107,7 +107,7 @@ class PageRenderer:
         limit = min(parse_page_number(query) * PAGE_SIZE, _MAX_SEARCH_RESULTS)
         result = find_calls(log, text, call_filter, time_range, limit=limit, anywhere=bool(query.get("anywhere")))
         heading = f"Calls with {text}" if text else "Calls"
-        context = {"asked": query, "is_search": True, "within_words": result.partial_matches}
+        context = {"form_values": query, "is_search": True, "partial_matches": result.partial_matches}
         if result.total <= PAGE_SIZE:
             return self._render_call_list(heading, result.summaries, query, **context)
         page = Page.nearest(parse_page_number(query), min(result.total, _MAX_SEARCH_RESULTS))
@@ -131,7 +131,7 @@ class PageRenderer:
         return timeline.page(history.shown(self._log_options), served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
-        return self._render(text[:1].upper() + text[1:], [], [], asked=query, is_search=is_search)
+        return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)
 
     def _render_call_list(self, heading: str, summaries: Sequence[Story], query: Query, **context: Any) -> str:
         """Render calls with their counts by state: in full if there are few, else as paginated rows."""
@@ -145,7 +145,7 @@ class PageRenderer:
 
     def _render(self, heading: str, summaries: Sequence[Story], notes: Sequence[str], **context: Any) -> str:
         context = _LIST_DEFAULTS | context
-        return render_page("calls", served=True, heading=heading, stories=summaries, notes=notes, **context)
+        return render_page("calls", served=True, heading=heading, summaries=summaries, notes=notes, **context)
 
 
 def _floor_to_minute(time_ms: int) -> int:

@@ -42,8 +42,8 @@ def render_page(
     policy = f"default-src 'none'; style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'; base-uri 'none'; "
     policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
     page_context = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
-    # `asked` holds the query parameters that prefill the search form.
-    return environment.get_template(f"{name}.html").render({"asked": {}} | context | page_context)
+    # `form_values` holds the query parameters that prefill the search form.
+    return environment.get_template(f"{name}.html").render({"form_values": {}} | context | page_context)
 
 
 @cache
@@ -73,7 +73,7 @@ def _get_environment() -> Environment:
         trim_blocks=True,
         undefined=StrictUndefined,
     )
-    environment.globals.update(states=list(State), most_rows=_MAX_ROWS, story_fields=iter_summary_fields)
+    environment.globals.update(states=list(State), max_rows=_MAX_ROWS, story_fields=iter_summary_fields)
     environment.filters.update(
         age=_format_age,
         as_text=bodies.format_body,

@@ -121,7 +121,7 @@ def test_the_command_and_the_link_of_a_group_select_its_calls_alone(pages, live)
         assert start in (["epochfence", "resolve", "--tool", tool], ["epochfence", "resolve", f"--tool={tool}"])
         assert (option, log_option, log) == ("--cause", "--log", "file:shop.epochfence")
         selected = [
-            story.call_id for story in live.get_snapshot().waiting if story.tool == tool and has_cause(story, key)
+            story.call_id for story in live.get_snapshot().escalated if story.tool == tool and has_cause(story, key)
         ]
         assert selected == ids_of(kind)
         query = query_of(Parsed(row).of("a")[0]["href"])
