@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.log.file.database import DEFAULT_PARTITIONS
+from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
+from epochfence.operations.compaction import exclusive_access
 from tests.support.logs.file_log import address, end_processors
 from tests.support.markdown import blocks
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
@@ -154,6 +155,15 @@ def test_a_repair_waits_for_no_processor(folder: Path) -> None:
         refused = run_verb("repair", "--apply", "--log", address(folder))
         assert (refused.returncode, refused.stderr.count(b"a processor decides on this log")) == (2, 1)
         processor.send_signal(signal.SIGTERM)
+
+
+def test_a_repair_reports_that_another_command_holds_the_lock(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    LogFile(path, writable=True, prefix="epochfence.").close()
+    with exclusive_access(path):
+        refused = run_verb("repair", "--apply", "--log", f"file:{path}")
+    assert refused.returncode == 2
+    assert b"another command works on this log" in refused.stderr
 
 
 def fail_to_compensate(folder: Path, epoch: int) -> None:

@@ -53,6 +53,8 @@ class FileRepairer:
         lock = ProcessorLock.try_acquire(self._path)
         if lock is None:
             pid = fetch_processor_pid(self._path)
+            if pid is None:
+                raise UsageError("another command works on this log: end the programs that use it first")
             raise UsageError(f"a processor decides on this log (process {pid}): end the programs that use it first")
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
