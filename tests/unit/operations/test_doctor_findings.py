@@ -15,7 +15,7 @@ from epochfence.log.kafka.open_transactions import (
 )
 from epochfence.operations.consumer_group_lag import InputOffsets
 from epochfence.operations.diagnostics.cluster_health import _check_internal_topics, _check_replicas
-from epochfence.operations.diagnostics.doctor import _check_readiness
+from epochfence.operations.diagnostics.doctor import _check_readiness, _check_schema_registry
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.operations.diagnostics.open_transactions import check_transactions
 from epochfence.settings import Settings
@@ -181,3 +181,9 @@ def test_a_worker_on_any_free_port_is_not_reported_as_silent() -> None:
     with mock.patch("urllib.request.urlopen", side_effect=ConnectionRefusedError):
         assert list(_check_readiness(Settings(metrics_address="127.0.0.1:9464"), {"main-0"}))
         assert not list(_check_readiness(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))
+
+
+def test_registries_are_named_alike_if_a_space_follows_the_comma(monkeypatch):
+    monkeypatch.setattr("epochfence.operations.diagnostics.doctor._probe_url", lambda url: "HTTP 503")
+    settings = Settings(schema_registry_url="http://a.invalid:8081, http://b.invalid:8081")
+    assert [finding.subject for finding in _check_schema_registry(settings)] == ["a.invalid:8081", "b.invalid:8081"]

@@ -153,7 +153,7 @@ def _lag_to_json(topic: str, partition: int, offsets: InputOffsets) -> dict[str,
 
 def _check_schema_registry(settings: Settings) -> Iterator[Diagnosis]:
     for url in filter(None, (settings.schema_registry_url or "").split(",")):
-        display_url = url.rpartition("@")[2].removeprefix("http://").removeprefix("https://")
+        display_url = url.strip().rpartition("@")[2].removeprefix("http://").removeprefix("https://")
         reason = _probe_url(url.strip().rstrip("/") + "/schemas/types")
         if reason is not None:
             message = f"the schema registry does not answer ({reason}), and events that need it wait: start it"
