@@ -287,9 +287,8 @@ def _print_calls(
         printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
     for group in group_escalated([call.summary for call in calls])[:_MAX_SHOWN_ROWS]:
         options = f"{format_tool_option(group.tool)} --cause {group.key}"
-        printer.print_text(
-            printable(f"{group.call_count:,} with {options}, such as: {describe_escalation(group.oldest)}")
-        )
+        example = describe_escalation(group.oldest)
+        printer.print_text(printable(f"{group.call_count:,} with {options}, such as: {example}"))
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
         printer.print_text(format_manual_undo_advice(flagged))

@@ -25,10 +25,16 @@ from epochfence.engine.startup_recovery import GapError, Recovery, RecoveryResul
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
 from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
-from epochfence.log.kafka import options
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
+from epochfence.log.kafka.options import (
+    group_offsets_config,
+    open_client,
+    processor_consumer_config,
+    processor_producer_config,
+    reader_config,
+)
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
@@ -239,9 +245,7 @@ class ClusterRepairer:
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = open_admin(settings, bootstrap)
-        self._topics = fetch_topic_metadata(
-            self._admin, options.reader_config(settings, bootstrap), settings.topic_prefix
-        )
+        self._topics = fetch_topic_metadata(self._admin, reader_config(settings, bootstrap), settings.topic_prefix)
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
         # Use the lowest rules version, because only a processor may upgrade a partition's rules.
@@ -259,16 +263,14 @@ class ClusterRepairer:
         return self._planner.plan(partition, self._open_history(partition), group_offsets, group_seq)
 
     def _open_history(self, partition: int) -> KafkaHistory:
-        return KafkaHistory(partition, self._admin, options.reader_config(self._settings, self._bootstrap))
+        return KafkaHistory(partition, self._admin, reader_config(self._settings, self._bootstrap))
 
     def _fetch_committed_offsets(self, partitions: Iterable[int]) -> list[TopicPartition]:
         # Fails with a clear error if an ACL is missing, whereas the consumer would just time out.
         fetch_group_description(self._admin, self._group)
         inputs = [TopicPartition(topic, partition) for partition in partitions for topic in self._topics.input_topics]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
-        return fetch_committed_offsets(
-            options.group_offsets_config(self._settings, self._bootstrap, stable=True), inputs
-        )
+        return fetch_committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), inputs)
 
     def repair(self, partition: int | None, notify: Notify) -> list[RepairPlan]:
         """Repair one partition, or all of them, and return the plans.
@@ -278,9 +280,7 @@ class ClusterRepairer:
         """
         require_acls(self._admin, "repair", self._settings.topic_prefix)
         self._wait_for_empty_group(notify)
-        consumer = options.open_client(
-            Consumer, options.processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT)
-        )
+        consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT))
         try:
             group_metadata = self._join_group(consumer)
             plans = self.build_plans(partition)
@@ -330,10 +330,8 @@ class ClusterRepairer:
 
     def _apply_plans(self, group_metadata: Any, plans: list[RepairPlan]) -> None:
         """Apply the plans in Kafka transactions, which also commit the processor group's offsets."""
-        config = options.processor_producer_config(self._settings, self._bootstrap, REPAIR_SLOT)
-        transactions = Transactions(
-            partial(options.open_client, Producer), config, self._settings.transaction_timeout_ms
-        )
+        config = processor_producer_config(self._settings, self._bootstrap, REPAIR_SLOT)
+        transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
         transactions.start()
         sink = ProducerSink(transactions, self._topics)
         try:

@@ -73,9 +73,8 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     TopicRequirements.from_settings(settings)
     has_coordinators = check_requirements(admin, settings, bootstrap, report)
     meets_requirements = report.is_healthy
-    cluster_health.require_acls(
-        admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,)
-    )
+    resource_types = (TOPIC, GROUP) if has_coordinators else (TOPIC,)
+    cluster_health.require_acls(admin, "operator", settings.topic_prefix, resource_types)
     cluster_health.check_cluster(admin, settings, bootstrap, report)
     report.add(_check_schema_registry(settings))
     if not has_coordinators:

@@ -207,11 +207,9 @@ class _OutcomePublisher:
         self._topic = ensure_outcomes_topic(admin, prefix, bootstrap, TopicRequirements.from_settings(settings))
         future = describe_topics(admin, [self._topic], RESPONSE_TIMEOUT_S)[self._topic]
         description = wait_for_response(f"describe {self._topic}", future, format_describe_acl(self._topic))
-        schema_id = (
-            target.register_schema(settings, self._topic, read_outcome_schema(), should_stop)
-            if options.is_avro
-            else None
-        )
+        schema_id = None
+        if options.is_avro:
+            schema_id = target.register_schema(settings, self._topic, read_outcome_schema(), should_stop)
         max_bytes = target.get_max_record_bytes(fetch_min_message_limit(admin, [self._topic]))
         self._encoder = OutcomeRecordEncoder(max_bytes, schema_id)
         source_id = self._source_log.facts.decisions_topic_id
