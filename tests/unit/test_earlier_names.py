@@ -120,10 +120,10 @@ def test_a_patch_of_an_earlier_module_reaches_the_code(monkeypatch) -> None:
     today = import_module("epochfence.clients.connections.opening")
     before = today.run_in_thread
     with monkeypatch.context() as patch:
-        patch.setattr("epochfence.clients.log_connection.in_thread", "patched")
+        patch.setattr("epochfence.clients.log_connection.run_in_thread", "patched")
         assert today.run_in_thread == "patched"
     assert today.run_in_thread is before
-    with mock.patch("epochfence.clients.log_connection.in_thread", "patched"):
+    with mock.patch("epochfence.clients.log_connection.run_in_thread", "patched"):
         assert today.run_in_thread == "patched"
     assert today.run_in_thread is before
 

@@ -30,7 +30,7 @@ def test_a_signal_between_two_lines_of_the_event_loop_costs_nobody_what_he_waits
     before = signal.getsignal(signal.SIGTERM)
     with pytest.raises(Interrupted) as interrupted, interruptible():
         run_interruptibly(scene())
-    assert interrupted.value.number == signal.SIGTERM
+    assert interrupted.value.signum == signal.SIGTERM
     assert way_back == ["to its end"]
     assert signal.getsignal(signal.SIGTERM) is before
 
