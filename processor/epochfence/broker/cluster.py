@@ -1,16 +1,14 @@
 """Finds or starts a Kafka cluster for a program that needs one temporarily, such as the demo."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from epochfence.broker.docker import DockerBroker
-from epochfence.broker.local import LocalBroker
+from epochfence.broker.local import LocalBroker, Progress
 from epochfence.errors import UsageError
 from epochfence.log.discovery import SET_CLUSTER_HINT, require_sasl_user
 from epochfence.settings import Settings
-
-Progress = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -41,12 +39,10 @@ def provide_cluster(settings: Settings, progress: Progress) -> Iterator[Provided
         except UsageError as error:  # Maven exists, but cannot get the jars
             local_problem = str(error)
         else:
-            description = (
-                "the local broker, which ran already" if was_running else "a local broker, started for this run"
-            )
+            origin = "the local broker, which ran already" if was_running else "a local broker, started for this run"
             try:
                 require_sasl_user(settings, running)
-                yield ProvidedCluster(running.bootstrap_servers, f"{description} (pid {running.pid})")
+                yield ProvidedCluster(running.bootstrap_servers, f"{origin} (pid {running.pid})")
             finally:
                 if not was_running:
                     local_broker.stop()

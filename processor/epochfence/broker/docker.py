@@ -52,23 +52,14 @@ class DockerBroker:
         """
         port = free_port()
         env_options = [f"--env={name}={value}" for name, value in build_container_environment(port).items()]
-        publish_option = f"--publish=127.0.0.1:{port}:{port}"
+        options = ["--detach", "--label=epochfence.broker", f"--publish=127.0.0.1:{port}:{port}", *env_options]
         try:
-            result = _run_docker(
-                "run",
-                "--detach",
-                "--label=epochfence.broker",
-                publish_option,
-                *env_options,
-                self.image,
-                timeout_s=_PULL_TIMEOUT_S,
-            )
+            result = _run_docker("run", *options, self.image, timeout_s=_PULL_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise UsageError(f"Docker did not run {self.image} within {_PULL_TIMEOUT_S} s: pull it first") from None
         if result.returncode != 0:
-            raise UsageError(
-                f"Docker cannot run {self.image} ({_last_line(result.stderr)}): pull it, or name one in {IMAGE_VARIABLE}"
-            )
+            reason = _last_line(result.stderr)
+            raise UsageError(f"Docker cannot run {self.image} ({reason}): pull it, or name one in {IMAGE_VARIABLE}")
         self._container_id = result.stdout.strip()
         bootstrap_servers = f"127.0.0.1:{port}"
         try:
@@ -96,24 +87,16 @@ class DockerBroker:
             if state.stdout.strip() == "true":
                 return
             logs = _run_docker("logs", "--tail", "1", self._container_id)
-            raise ClusterError(
-                f"the broker's container stopped while it was starting ({_last_line(logs.stdout + logs.stderr)})"
-            )
+            reason = _last_line(logs.stdout + logs.stderr)
+            raise ClusterError(f"the broker's container stopped while it was starting ({reason})")
 
 
 def _run_docker(*arguments: str, timeout_s: float = _COMMAND_TIMEOUT_S) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
-        ["docker", *arguments],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
+        ["docker", *arguments], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s, check=False
     )
 
 
 def _last_line(text: str) -> str:
     lines = text.strip().splitlines()
-    if lines:
-        return lines[-1]
-    return "no reason given"
+    return lines[-1] if lines else "no reason given"

@@ -33,30 +33,24 @@ def read_pom() -> bytes:
 def find_java() -> str:
     """Return the path of `java`, preferring JAVA_HOME. Raise UsageError if it is missing or too old."""
     java_home = os.environ.get("JAVA_HOME")
-    java = None
-    if java_home:
-        java = shutil.which(str(Path(java_home) / "bin" / "java"))
-    java = java or shutil.which("java")
+    preferred = shutil.which(str(Path(java_home) / "bin" / "java")) if java_home else None
+    java = preferred or shutil.which("java")
+    requirement = f"the local broker needs Java {MIN_JAVA_VERSION} or newer"
     if java is None:
-        raise UsageError(
-            f"the local broker needs Java {MIN_JAVA_VERSION} or newer and there is none: {INSTALL_JAVA_HINT}"
-        )
+        raise UsageError(f"{requirement} and there is none: {INSTALL_JAVA_HINT}")
     version = _query_java_version(java)
     if version < MIN_JAVA_VERSION:
-        raise UsageError(
-            f"the local broker needs Java {MIN_JAVA_VERSION} or newer, {java} is Java {version}: {INSTALL_JAVA_HINT}"
-        )
+        raise UsageError(f"{requirement}, {java} is Java {version}: {INSTALL_JAVA_HINT}")
     return java
 
 
 def _query_java_version(java: str) -> int:
+    command = [java, "-version"]
     try:
-        output = subprocess.run(
-            [java, "-version"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True
-        ).stderr
+        output = subprocess.run(command, capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True).stderr
     except (OSError, subprocess.SubprocessError) as error:
         raise UsageError(f"{java} does not run ({error}): {INSTALL_JAVA_HINT}") from None
-    match = re.search(r'version "(?:1\.)?(\d+)', output)
+    match = re.search(r'version "(?:1\.)?(\d+)', output)  # Java 8 reports itself as 1.8
     if match is None:
         raise UsageError(f"{java} does not print its version: {INSTALL_JAVA_HINT}")
     return int(match.group(1))
@@ -102,9 +96,7 @@ def resolve_jars(jar_directory: Path, custom_pom: bytes | None = None) -> None:
 
 def _first_error(output: str) -> str:
     lines = [line.removeprefix("[ERROR]").strip() for line in output.splitlines() if "[ERROR]" in line]
-    if lines:
-        return lines[0]
-    return "no reason given"
+    return lines[0] if lines else "no reason given"
 
 
 def _marker_file(jar_directory: Path) -> Path:

@@ -13,7 +13,7 @@ import subprocess
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from importlib.resources import files
 from pathlib import Path
@@ -65,6 +65,9 @@ class LocalBroker:
         self._files = BrokerDirectory(directory)
         self.directory = self._files.path
         self._security = BrokerSecurity(self.directory)
+        self._console_file = self.directory / "logs" / "console.log"
+        self._jar_directory = self.directory / "jars"
+        self._properties_file = self.directory / "server.properties"
 
     def start(
         self,
@@ -133,14 +136,6 @@ class LocalBroker:
         """The log file of the broker."""
         return self.directory / "logs" / "server.log"
 
-    @property
-    def _console_file(self) -> Path:
-        return self.directory / "logs" / "console.log"
-
-    @property
-    def _jar_directory(self) -> Path:
-        return self.directory / "jars"
-
     def _start(self, timeout_s: float, progress: Progress, secure: bool | None) -> RunningBroker:
         java_binary = java.find_java()
         if not java.jars_are_resolved(self._jar_directory):
@@ -202,10 +197,9 @@ class LocalBroker:
         previous = self._files.read_state()
         if secure is None:
             secure = previous is not None and previous.internal_port is not None
-        preferred_ports = (
-            [previous.port, previous.controller_port, previous.internal_port or 0] if previous else [0, 0, 0]
-        )
-        port, controller_port, internal_port = _find_free_ports(preferred_ports)
+        last_ports = [previous.port, previous.controller_port, previous.internal_port or 0] if previous else [0, 0, 0]
+        port, controller_port, internal_port = _find_free_ports(last_ports)
+        # A Kafka cluster id is a UUID in base64 without the padding.
         cluster_id = previous.cluster_id if previous else base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
         state = BrokerState(port, controller_port, cluster_id, internal_port=internal_port if secure else None)
         self._files.write_state(state)
@@ -216,10 +210,8 @@ class LocalBroker:
             (self.directory / data_directory).mkdir(exist_ok=True)
             (self.directory / data_directory).chmod(0o700)
             self._security.ensure_certificate(java_binary)
-            tls_properties = self._security.read_tls_properties()
-            properties = build_secure_server_properties(
-                port, controller_port, internal_port, data_directory, tls_properties
-            )
+            tls = self._security.read_tls_properties()
+            properties = build_secure_server_properties(port, controller_port, internal_port, data_directory, tls)
         else:
             properties = build_server_properties(port, controller_port, data_directory)
         replace_file(self._properties_file, properties, private=True)
@@ -251,10 +243,6 @@ class LocalBroker:
             "-cp",
             "jars/*",
         ]
-
-    @property
-    def _properties_file(self) -> Path:
-        return self.directory / "server.properties"
 
     def _raise_if_exited(self) -> None:
         if self.status() is not None:
@@ -300,9 +288,9 @@ def _find_free_ports(preferred_ports: list[int]) -> list[int]:
     The sockets stay bound until the end, so the ports are distinct.
     """
     sockets: list[socket.socket] = []
-    try:
+    with ExitStack() as stack:
         for port in preferred_ports:
-            sock = socket.socket()
+            sock = stack.enter_context(socket.socket())
             sockets.append(sock)
             # Match the broker's setting. Otherwise connections in TIME_WAIT would make its last port look taken.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -313,9 +301,6 @@ def _find_free_ports(preferred_ports: list[int]) -> list[int]:
                     raise
                 sock.bind(("127.0.0.1", 0))
         return [sock.getsockname()[1] for sock in sockets]
-    finally:
-        for sock in sockets:
-            sock.close()
 
 
 def _read_tail(file: Path, size: int = 65_536) -> str:

@@ -10,6 +10,7 @@ module, "epoch" means Kafka's producer or coordinator epoch.
 import logging
 import struct
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from io import BytesIO
 from typing import Any, NamedTuple
 
@@ -40,6 +41,12 @@ class TransactionLogEntry(NamedTuple):
     started_ms: int
 
 
+class _OpenTransaction(NamedTuple):
+    partition: PartitionId
+    producer: Any
+    """The producer's state in that partition, from a DescribeProducers response."""
+
+
 class _Marker(NamedTuple):
     """A commit or abort marker that is missing from one partition."""
 
@@ -61,45 +68,33 @@ def write_lost_markers(admin: AdminClient, consumer_config: dict[str, Any], kafk
     if not blocked:
         return 0
     # Imported lazily, because kafka-python takes about 0.1 s to load.
-    from kafka.errors import KafkaError as RefusedError
+    from kafka.errors import KafkaError as KafkaPythonError
 
     try:
-        with _MarkerWriter(kafka_python_config) as writer:
+        with closing(_MarkerWriter(kafka_python_config)) as writer:
             # Producers may be active. A marker is lost only if the same transaction is open in the partition both
             # before and after reading the transaction log, and that log shows it as complete.
             open_before = writer.fetch_open_transactions(blocked)
-            entries = list(
-                _read_transaction_log(admin, consumer_config, {producer.producer_id for _, producer in open_before})
-            )
-            missing = list(
-                _find_missing_markers(
-                    [
-                        transaction
-                        for transaction in writer.fetch_open_transactions(blocked)
-                        if transaction in open_before
-                    ],
-                    entries,
-                )
-            )
+            producer_ids = {transaction.producer.producer_id for transaction in open_before}
+            entries = list(_read_transaction_log(admin, consumer_config, producer_ids))
+            open_after = writer.fetch_open_transactions(blocked)
+            still_open = [transaction for transaction in open_after if transaction in open_before]
+            missing = list(_find_missing_markers(still_open, entries))
             for marker in missing:
                 writer.write(marker)
-    except RefusedError as error:
+    except KafkaPythonError as error:
         raise ClusterError(f"{type(error).__name__}: {error}") from None
     return len(missing)
 
 
 def _find_blocked_partitions(admin: AdminClient) -> list[TopicPartition]:
+    """Return the partitions in which an open transaction holds back read_committed consumers."""
     topics = admin.list_topics(timeout=_TIMEOUT_S).topics
     partitions = [TopicPartition(name, index) for name, topic in topics.items() for index in topic.partitions]
-    end_offsets = [
-        _fetch_end_offsets(admin, partitions, level)
-        for level in (IsolationLevel.READ_COMMITTED, IsolationLevel.READ_UNCOMMITTED)
-    ]
-    return [
-        partition
-        for partition, last_stable, high_watermark in zip(partitions, *end_offsets, strict=True)
-        if last_stable < high_watermark
-    ]
+    last_stable_offsets = _fetch_end_offsets(admin, partitions, IsolationLevel.READ_COMMITTED)
+    high_watermarks = _fetch_end_offsets(admin, partitions, IsolationLevel.READ_UNCOMMITTED)
+    offsets = zip(partitions, last_stable_offsets, high_watermarks, strict=True)
+    return [partition for partition, last_stable, high_watermark in offsets if last_stable < high_watermark]
 
 
 def _fetch_end_offsets(admin: AdminClient, partitions: list[TopicPartition], level: IsolationLevel) -> list[int]:
@@ -112,14 +107,12 @@ def _read_transaction_log(
     admin: AdminClient, consumer_config: dict[str, Any], producer_ids: set[int]
 ) -> Iterator[TransactionLogEntry]:
     """Yield the entries of these producers, in order per producer. Compaction may have left only the latest."""
-    indexes = (
-        admin.list_topics(_TRANSACTION_STATE_TOPIC, timeout=_TIMEOUT_S).topics[_TRANSACTION_STATE_TOPIC].partitions
-    )
+    metadata = admin.list_topics(_TRANSACTION_STATE_TOPIC, timeout=_TIMEOUT_S)
+    indexes = metadata.topics[_TRANSACTION_STATE_TOPIC].partitions
     partitions = [TopicPartition(_TRANSACTION_STATE_TOPIC, index, OFFSET_BEGINNING) for index in indexes]
     # Stop at the current end offsets: while a producer is active no fetch is empty, so librdkafka never reports EOF.
-    end_offsets = dict(
-        zip(indexes, _fetch_end_offsets(admin, partitions, IsolationLevel.READ_UNCOMMITTED), strict=True)
-    )
+    high_watermarks = _fetch_end_offsets(admin, partitions, IsolationLevel.READ_UNCOMMITTED)
+    end_offsets = dict(zip(indexes, high_watermarks, strict=True))
     options = {"group.id": "epochfence-broker", "enable.auto.commit": False, "enable.partition.eof": True}
     consumer = Consumer({**consumer_config, **options})
     try:
@@ -129,7 +122,7 @@ def _read_transaction_log(
             first = consumer.poll(_TIMEOUT_S)
             if first is None:
                 raise ClusterError(f"the broker does not give out {_TRANSACTION_STATE_TOPIC}")
-            for message in [first, *consumer.consume(10_000, 0)]:
+            for message in [first, *consumer.consume(num_messages=10_000, timeout=0)]:
                 error = message.error()
                 value = message.value()
                 index = message.partition() or 0
@@ -158,14 +151,10 @@ def decode_transaction_entry(value: bytes) -> TransactionLogEntry:
 
     def read_varint() -> int:
         (byte,) = read(1)
-        if byte < 128:
-            return byte
-        return byte & 127 | read_varint() << 7
+        return byte if byte < 0x80 else (byte & 0x7F) | (read_varint() << 7)
 
     def read_length(fmt: str) -> int:
-        if version:
-            return read_varint() - 1
-        return unpack(fmt)[0]
+        return read_varint() - 1 if version else unpack(fmt)[0]
 
     version, producer_id, epoch, _timeout_ms, status = unpack("hqhib")
     partitions: set[PartitionId] = set()
@@ -182,28 +171,22 @@ class _MarkerWriter:
     """Wraps kafka-python's admin client, because librdkafka supports neither DescribeProducers nor WriteTxnMarkers."""
 
     def __init__(self, kafka_python_config: dict[str, Any]) -> None:
-        from kafka import TopicPartition as Asked
         from kafka.admin import KafkaAdminClient
 
         logging.getLogger("kafka").addHandler(logging.NullHandler())
         logging.getLogger("kafka").propagate = False
-        self._topic_partition_type = Asked
         self._admin = KafkaAdminClient(client_id="epochfence-broker", **kafka_python_config)
 
-    def __enter__(self) -> "_MarkerWriter":
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._admin.close()
 
-    def fetch_open_transactions(self, partitions: Iterable[TopicPartition]) -> list[tuple[PartitionId, Any]]:
-        """Return (partition, producer state) for each open transaction in these partitions."""
-        state_by_partition = self._admin.describe_producers(
-            [self._topic_partition_type(partition.topic, partition.partition) for partition in partitions]
-        )
+    def fetch_open_transactions(self, partitions: Iterable[TopicPartition]) -> list[_OpenTransaction]:
+        from kafka import TopicPartition as KafkaPythonPartition
+
+        requested = [KafkaPythonPartition(partition.topic, partition.partition) for partition in partitions]
         return [
-            ((partition.topic, partition.partition), producer)
-            for partition, state in state_by_partition.items()
+            _OpenTransaction((partition.topic, partition.partition), producer)
+            for partition, state in self._admin.describe_producers(requested).items()
             for producer in state.active_producers
             if producer.current_transaction_start_offset >= 0
         ]
@@ -215,19 +198,14 @@ class _MarkerWriter:
 
         name, index = marker.partition
         marker_type = WriteTxnMarkersRequest.WritableTxnMarker
-        topic = marker_type.WritableTxnMarkerTopic(name=name, partition_indexes=[index])
-        request = WriteTxnMarkersRequest(
-            markers=[
-                marker_type(
-                    producer_id=marker.producer_id,
-                    producer_epoch=marker.epoch,
-                    transaction_result=marker.is_commit,
-                    topics=[topic],
-                    coordinator_epoch=marker.coordinator_epoch,
-                )
-            ]
+        wire_marker = marker_type(
+            producer_id=marker.producer_id,
+            producer_epoch=marker.epoch,
+            transaction_result=marker.is_commit,
+            topics=[marker_type.WritableTxnMarkerTopic(name=name, partition_indexes=[index])],
+            coordinator_epoch=marker.coordinator_epoch,
         )
-        response = self._admin._manager.run(self._send, request)
+        response = self._admin._manager.run(self._send, WriteTxnMarkersRequest(markers=[wire_marker]))
         code = response.markers[0].topics[0].partitions[0].error_code
         if code != 0:
             raise ClusterError(f"{name}[{index}]: {for_code(code).__name__}")
@@ -237,24 +215,14 @@ class _MarkerWriter:
         return await self._admin._manager.send(request, node_id=node.node_id)
 
 
-def _find_missing_markers(
-    still_open: list[tuple[PartitionId, Any]], entries: list[TransactionLogEntry]
-) -> Iterator[_Marker]:
+def _find_missing_markers(still_open: list[_OpenTransaction], entries: list[TransactionLogEntry]) -> Iterator[_Marker]:
     for partition, producer in still_open:
-        producer_entries = [
-            entry
-            for entry in entries
-            if entry.producer_id == producer.producer_id and entry.epoch >= producer.producer_epoch
-        ]
-        completion = find_completion(partition, producer.last_timestamp, producer_entries)
+        producer_entries = (entry for entry in entries if entry.producer_id == producer.producer_id)
+        current_entries = [entry for entry in producer_entries if entry.epoch >= producer.producer_epoch]
+        completion = find_completion(partition, producer.last_timestamp, current_entries)
         if completion is not None:
-            yield _Marker(
-                partition,
-                completion.producer_id,
-                completion.epoch,
-                producer.coordinator_epoch,
-                completion.status == _COMPLETE_COMMIT,
-            )
+            is_commit = completion.status == _COMPLETE_COMMIT
+            yield _Marker(partition, completion.producer_id, completion.epoch, producer.coordinator_epoch, is_commit)
 
 
 def find_completion(
@@ -270,9 +238,12 @@ def find_completion(
     last_index = max((index for index, entry in enumerate(entries) if partition in entry.partitions), default=None)
     completions = [entry for entry in entries[last_index:] if entry.status in (_COMPLETE_COMMIT, _COMPLETE_ABORT)]
     candidate = completions[0] if completions and last_index is not None else None
-    # Fall back to timestamps if there is no candidate, or it completed before the record was written.
-    if candidate is None or candidate.started_ms <= candidate.updated_ms < record_ms:
-        if entries and entries[-1].partitions and entries[-1].started_ms <= record_ms:
-            return None  # the record may belong to the transaction that is open now
-        return next((entry for entry in completions if entry.started_ms <= record_ms <= entry.updated_ms), candidate)
-    return candidate
+    if candidate is not None:
+        clock_stepped_back = candidate.updated_ms < candidate.started_ms
+        if record_ms <= candidate.updated_ms or clock_stepped_back:
+            return candidate
+    # Fall back to timestamps: there is no candidate, or it completed before the record was written.
+    has_open_transaction = bool(entries and entries[-1].partitions)
+    if has_open_transaction and entries[-1].started_ms <= record_ms:
+        return None  # the record may belong to it
+    return next((entry for entry in completions if entry.started_ms <= record_ms <= entry.updated_ms), candidate)

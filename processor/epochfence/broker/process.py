@@ -60,10 +60,10 @@ def _java_environment() -> dict[str, str]:
 
 def terminate(pid: int, token: str, timeout_s: float) -> None:
     """Stop the broker with SIGTERM, and with SIGKILL if it is still running after `timeout_s`."""
-    for signum, wait_s in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, timeout_s)):
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         if not _signal_if_broker(pid, token, signum):
             return
-        deadline = time.monotonic() + wait_s
+        deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if not is_broker_process(pid, token):
                 return

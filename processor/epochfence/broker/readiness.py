@@ -3,6 +3,7 @@
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaException, Producer
@@ -27,26 +28,20 @@ def wait_until_ready(
     """
     deadline = time.monotonic() + timeout_s
     host, port = bootstrap_servers.rsplit(":", 1)
+    poll_until = partial(_poll_until, deadline=deadline, check_alive=check_alive, address=bootstrap_servers)
     # Poll with a raw TCP connection first, to avoid the Kafka client's reconnect backoff.
-    _poll_until(lambda: _can_connect(host, int(port)), deadline, check_alive, bootstrap_servers)
-    config: dict[str, Any] = {
-        "bootstrap.servers": bootstrap_servers,
-        "reconnect.backoff.max.ms": 200,
-        **(options or {}),
-    }
+    poll_until(lambda: _can_connect(host, int(port)))
+    config: dict[str, Any] = {"bootstrap.servers": bootstrap_servers, "reconnect.backoff.max.ms": 200}
+    config.update(options or {})
     admin = AdminClient(config, logger=LIBRDKAFKA_LOGGER)
     producer = Producer({**config, "transactional.id": _PROBE_ID}, logger=LIBRDKAFKA_LOGGER)
-    _poll_until(
-        lambda: bool(admin.list_topics(timeout=_REQUEST_TIMEOUT_S).brokers), deadline, check_alive, bootstrap_servers
-    )
+    poll_until(lambda: bool(admin.list_topics(timeout=_REQUEST_TIMEOUT_S).brokers))
     # Each of these makes the broker create an internal topic and load the coordinator.
-    _poll_until(lambda: _can_init_transactions(producer), deadline, check_alive, bootstrap_servers)
-    _poll_until(lambda: _can_describe_group(admin), deadline, check_alive, bootstrap_servers)
+    poll_until(lambda: _can_init_transactions(producer))
+    poll_until(lambda: _can_describe_group(admin))
 
 
-def _poll_until(
-    is_ready: Callable[[], bool], deadline: float, check_alive: Callable[[], None], bootstrap_servers: str
-) -> None:
+def _poll_until(is_ready: Callable[[], bool], deadline: float, check_alive: Callable[[], None], address: str) -> None:
     while True:
         check_alive()
         try:
@@ -56,7 +51,7 @@ def _poll_until(
         except (KafkaException, OSError) as error:
             reason = str(error)
         if time.monotonic() >= deadline:
-            raise ClusterError(f"the broker at {bootstrap_servers} did not become ready in time: {reason}")
+            raise ClusterError(f"the broker at {address} did not become ready in time: {reason}")
         time.sleep(POLL_INTERVAL_S)
 
 

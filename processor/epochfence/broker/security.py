@@ -74,14 +74,8 @@ class BrokerSecurity:
         self._keystore.unlink(missing_ok=True)
         replace_file(self._password_file, secrets.token_hex(16), private=True)
         command = [java_binary, "-m", "java.base/sun.security.tools.keytool.Main"]
-        keystore_args = [
-            "-alias",
-            "broker",
-            "-keystore",
-            str(self._keystore),
-            "-storepass:file",
-            str(self._password_file),
-        ]
+        keystore_args = ["-alias", "broker", "-keystore", str(self._keystore)]
+        keystore_args += ["-storepass:file", str(self._password_file)]
         generate_args = ["-genkeypair", "-storetype", "PKCS12", "-keyalg", "EC", "-groupname", "secp256r1"]
         generate_args += ["-dname", f"CN={BROKER_NAME}", "-validity", str(_VALID_DAYS)]
         generate_args += [arg for extension in _EXTENSIONS for arg in ("-ext", extension)]
@@ -111,9 +105,8 @@ class BrokerSecurity:
     def set_users(self, admin: AdminClient, names: Iterable[str], bootstrap_servers: str) -> None:
         """Set SCRAM passwords and write client files for `names` and all existing users. Raises ClusterError."""
         existing_users = {file.stem for file in self.clients_directory.glob("*.toml")}
-        passwords = {
-            name: self._read_or_generate_password(name) for name in sorted({SUPERUSER, *names, *existing_users})
-        }
+        users = sorted({SUPERUSER, *names, *existing_users})
+        passwords = {name: self._read_or_generate_password(name) for name in users}
         info = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, _SCRAM_ITERATIONS)
         upsertions: list[UserScramCredentialAlteration] = [
             UserScramCredentialUpsertion(name, info, password.encode()) for name, password in passwords.items()

@@ -31,6 +31,16 @@ from epochfence.testing.virtual_time import run
 
 __all__ = ["SCENES", "Ask", "Driver", "Script", "play"]
 
+# Seat numbers that make `book` misbehave.
+_SLOW = 91
+_FAILS_AFTER_WRITE = 92
+_SOLD_OUT = 93
+_STOPS_PROCESSOR = 94
+_INVALID = 99
+# Fragments of the notices that the fence sends to the model.
+_BEING_UNDONE = "is being undone"
+_ROLLED_BACK = "taken back"
+
 
 @dataclass(frozen=True)
 class Ask:
@@ -133,7 +143,9 @@ class _Harness:
                 self.cluster.stop_processor()
             return f"seat {seat} is yours"
 
-        self.book, self.driver, self._call_counter = book, self.create_driver("trip-7"), count()
+        self.book = book
+        self.driver = self.create_driver("trip-7")
+        self._call_counter = count()
 
     @property
     def seats(self) -> list[int]:
@@ -152,23 +164,17 @@ class _Harness:
     def tool_call(self, tool: str = "book", **arguments: Any) -> Ask:
         return Ask(tool, arguments, f"call_{next(self._call_counter)}")
 
+    def bookings(self, *seats: int) -> list[Ask]:
+        return [self.tool_call(seat=seat) for seat in seats]
+
     async def turn(self, fence: Fence, *tool_calls: Ask, **tools: Any) -> Script:
         script = Script(*tool_calls)
         await self.driver.turn(fence, {"book": self.book, **tools}, script)
         return script
 
 
-# Seat numbers that make `book` misbehave.
-_SLOW = 91
-_FAILS_AFTER_WRITE = 92
-_SOLD_OUT = 93
-_STOPS_PROCESSOR = 94
-_INVALID = 99
-# Fragments of the notices that the fence sends to the model.
-_BEING_UNDONE = "is being undone"
-_ROLLED_BACK = "taken back"
-
-SCENES: dict[str, Callable[[_Harness], Awaitable[None]]] = {}
+_Scenario = Callable[[_Harness], Awaitable[None]]
+SCENES: dict[str, _Scenario] = {}
 """All scenarios by name."""
 
 
@@ -187,10 +193,9 @@ def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
     run(run_scenario())
 
 
-def _scenario(function: Callable[[_Harness], Awaitable[None]]) -> Callable[[_Harness], Awaitable[None]]:
-    """Register a scenario. Its function name becomes a public key of `SCENES`, so it must not change."""
-    SCENES[function.__name__.strip("_").replace("_", " ")] = function
-    return function
+def _scenario(name: str) -> Callable[[_Scenario], _Scenario]:
+    """Register a scenario in `SCENES`. `name` is public, so it must not change."""
+    return lambda scenario: SCENES.setdefault(name, scenario)
 
 
 def _assert_equal(actual: object, expected: object, label: str) -> None:
@@ -205,16 +210,16 @@ def _assert_model_saw(script: Script, text: str, times: int = 1) -> None:
 # ---- Single calls ----------------------------------------------------------------------------------------------------
 
 
-@_scenario
-async def _an_answer_in_time(harness: _Harness) -> None:
+@_scenario("an answer in time")
+async def _check_timely_result(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call(seat=1), harness.tool_call(seat=2))
     _assert_model_saw(script, "is yours", 2)
     _assert_equal(harness.seats, [1, 2], "seats")
 
 
-@_scenario
-async def _a_late_effect_is_undone(harness: _Harness) -> None:
+@_scenario("a late effect is undone")
+async def _check_late_effect(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call(seat=_SLOW))
         _assert_model_saw(script, _BEING_UNDONE)
@@ -223,42 +228,40 @@ async def _a_late_effect_is_undone(harness: _Harness) -> None:
     _assert_equal((harness.attempted_seats, harness.seats), ([_SLOW], []), "starts and seats")
 
 
-@_scenario
-async def _a_failure_after_the_effect_is_undone(harness: _Harness) -> None:
+@_scenario("a failure after the effect is undone")
+async def _check_failure_after_effect(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         _assert_model_saw(await harness.turn(fence, harness.tool_call(seat=_FAILS_AFTER_WRITE)), _BEING_UNDONE)
     _assert_equal((harness.attempted_seats, harness.seats), ([_FAILS_AFTER_WRITE], []), "starts and seats")
 
 
-@_scenario
-async def _a_failure_without_an_effect_is_explained(harness: _Harness) -> None:
+@_scenario("a failure without an effect is explained")
+async def _check_failure_without_effect(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
-        script = await harness.turn(
-            fence, harness.tool_call(seat=_SOLD_OUT), harness.tool_call(seat=_INVALID), harness.tool_call(seat=1)
-        )
+        script = await harness.turn(fence, *harness.bookings(_SOLD_OUT, _INVALID, 1))
     _assert_model_saw(script, "had no effect: HTTP Error 422: no such seat")
     _assert_model_saw(script, "had no effect: seat 93 is sold out")
     _assert_equal(harness.seats, [1], "seats")
 
 
-@_scenario
-async def _the_model_corrects_refused_arguments(harness: _Harness) -> None:
+@_scenario("the model corrects refused arguments")
+async def _check_invalid_arguments(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call(), harness.tool_call(seat=1))
     _assert_model_saw(script, _BEING_UNDONE, 0)
     _assert_equal((harness.attempted_seats, harness.seats), ([1], [1]), "starts and seats")
 
 
-@_scenario
-async def _a_reused_tool_call_id_is_another_call(harness: _Harness) -> None:
+@_scenario("a reused tool call id is another call")
+async def _check_reused_tool_call_id(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         for _ in range(2):
             await harness.turn(fence, Ask("book", {"seat": 1}, "call_0"))
     _assert_equal(harness.seats, [1, 1], "seats")
 
 
-@_scenario
-async def _a_renamed_tool_is_fenced_alike(harness: _Harness) -> None:
+@_scenario("a renamed tool is fenced alike")
+async def _check_renamed_tool(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         tool_calls = [harness.tool_call("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
         script = await harness.turn(fence, *tool_calls, reserve=harness.book)
@@ -267,8 +270,8 @@ async def _a_renamed_tool_is_fenced_alike(harness: _Harness) -> None:
     _assert_equal(harness.seats, [1], "seats")
 
 
-@_scenario
-async def _another_tool_makes_two_equal_calls(harness: _Harness) -> None:
+@_scenario("another tool makes two equal calls")
+async def _check_equal_calls_from_one_tool(harness: _Harness) -> None:
     async def twice(seat: int) -> str:
         """Book a seat twice."""
         return f"{await harness.book(seat)}, and {await harness.book(seat)}"
@@ -290,21 +293,18 @@ async def _assert_run_aborts(harness: _Harness, fence: Fence, tool_call: Ask, **
     except Exception:  # noqa: BLE001 - each framework has its own class
         has_aborted = True
     harness.cluster.start_processor()
-    _assert_equal(
-        (has_aborted, script.answers, harness.attempted_seats),
-        (True, [], [_STOPS_PROCESSOR]),
-        "end, answers and starts",
-    )
+    actual = (has_aborted, script.answers, harness.attempted_seats)
+    _assert_equal(actual, (True, [], [_STOPS_PROCESSOR]), "end, answers and starts")
 
 
-@_scenario
-async def _the_run_ends_if_the_log_is_away(harness: _Harness) -> None:
+@_scenario("the run ends if the log is away")
+async def _check_log_outage(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         await _assert_run_aborts(harness, fence, harness.tool_call(seat=_STOPS_PROCESSOR))
 
 
-@_scenario
-async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(harness: _Harness) -> None:
+@_scenario("the run ends if a tool hides that the log is away")
+async def _check_log_outage_swallowed_by_tool(harness: _Harness) -> None:
     async def hide(seat: int) -> str:
         """Book a seat, and never fail."""
         with suppress(Exception):
@@ -315,13 +315,12 @@ async def _the_run_ends_if_a_tool_hides_that_the_log_is_away(harness: _Harness) 
         await _assert_run_aborts(harness, fence, harness.tool_call("hide", seat=_STOPS_PROCESSOR), hide=hide)
 
 
-@_scenario
-async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(harness: _Harness) -> None:
+@_scenario("the run ends if the log is away in a sub agent")
+async def _check_log_outage_in_sub_agent(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
-        helper = harness.driver.sub_agent(
-            fence, {"book": harness.book}, Script(harness.tool_call(seat=_STOPS_PROCESSOR))
-        )
+        sub_script = Script(harness.tool_call(seat=_STOPS_PROCESSOR))
+        helper = harness.driver.sub_agent(fence, {"book": harness.book}, sub_script)
         await _assert_run_aborts(harness, fence, harness.tool_call("helper", request="a seat"), helper=helper)
 
 
@@ -336,14 +335,12 @@ async def _run_turn_and_lose_history(harness: _Harness, *tool_calls: Ask, **tool
         await harness.driver.load(saved)
 
 
-@_scenario
-async def _a_lost_call_is_restored_once(harness: _Harness) -> None:
+@_scenario("a lost call is restored once")
+async def _check_lost_call(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence, harness.tool_call(seat=1))
-    await _run_turn_and_lose_history(
-        harness, *(harness.tool_call(seat=seat) for seat in (2, _FAILS_AFTER_WRITE, _SOLD_OUT))
-    )
+    await _run_turn_and_lose_history(harness, *harness.bookings(2, _FAILS_AFTER_WRITE, _SOLD_OUT))
     for seat in (3, 4):
         async with harness.open_fence() as fence:
             script = await harness.turn(fence, harness.tool_call(seat=seat))
@@ -351,8 +348,8 @@ async def _a_lost_call_is_restored_once(harness: _Harness) -> None:
     _assert_equal(harness.seats, [1, 2, 3, 4], "seats")
 
 
-@_scenario
-async def _a_lost_call_with_a_reused_tool_call_id_is_restored(harness: _Harness) -> None:
+@_scenario("a lost call with a reused tool call id is restored")
+async def _check_lost_call_with_reused_id(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence, Ask("book", {"seat": 1}, "call_0"))
@@ -364,8 +361,8 @@ async def _a_lost_call_with_a_reused_tool_call_id_is_restored(harness: _Harness)
         _assert_model_saw(script, "seat 2 is yours")
 
 
-@_scenario
-async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(harness: _Harness) -> None:
+@_scenario("the lost call of a tool that the agent lacks is restored as a note")
+async def _check_lost_call_of_removed_tool(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence)
@@ -377,8 +374,8 @@ async def _the_lost_call_of_a_tool_that_the_agent_lacks_is_restored_as_a_note(ha
     _assert_model_saw(script, "is yours", 0)
 
 
-@_scenario
-async def _the_model_fetches_the_answer_that_a_note_leaves_out(harness: _Harness) -> None:
+@_scenario("the model fetches the answer that a note leaves out")
+async def _check_recall_of_omitted_result(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence)
@@ -390,8 +387,8 @@ async def _the_model_fetches_the_answer_that_a_note_leaves_out(harness: _Harness
     _assert_equal(["seat 1 is yours" in answer for answer in script.answers], [True], f"the answer in {script.answers}")
 
 
-@_scenario
-async def _a_trimmed_history_lacks_nothing(harness: _Harness) -> None:
+@_scenario("a trimmed history lacks nothing")
+async def _check_trimmed_history(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence, harness.tool_call(seat=1))
@@ -400,27 +397,23 @@ async def _a_trimmed_history_lacks_nothing(harness: _Harness) -> None:
         _assert_model_saw(await harness.turn(fence), "is yours", 0)
 
 
-@_scenario
-async def _a_sub_agent_and_its_caller_keep_their_own_histories(harness: _Harness) -> None:
+@_scenario("a sub agent and its caller keep their own histories")
+async def _check_separate_sub_agent_history(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         sub_script = Script(harness.tool_call(seat=2))
         helper = harness.driver.sub_agent(fence, {"book": harness.book}, sub_script)
-        parent_script = await harness.turn(
-            fence, harness.tool_call(seat=1), harness.tool_call("helper", request="a seat"), helper=helper
-        )
-        _assert_equal(
-            [script.times_read("is yours") for script in (parent_script, sub_script)],
-            [1, 1],
-            "answers outside and inside",
-        )
+        tool_calls = [harness.tool_call(seat=1), harness.tool_call("helper", request="a seat")]
+        parent_script = await harness.turn(fence, *tool_calls, helper=helper)
+        result_counts = [script.times_read("is yours") for script in (parent_script, sub_script)]
+        _assert_equal(result_counts, [1, 1], "answers outside and inside")
         _assert_equal(harness.seats, [1, 2], "seats")
         await fence.rollback(harness.driver.conversation)
         _assert_equal(harness.seats, [], "seats after the rollback")
 
 
-@_scenario
-async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(harness: _Harness) -> None:
+@_scenario("the lost call of a sub agent is restored as a note")
+async def _check_lost_sub_agent_call(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence)
@@ -438,8 +431,8 @@ async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(harness: _Harness)
 # ---- Rollback --------------------------------------------------------------------------------------------------------
 
 
-@_scenario
-async def _the_model_is_told_once_what_was_taken_back(harness: _Harness) -> None:
+@_scenario("the model is told once what was taken back")
+async def _check_rollback_notice(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         await harness.turn(fence, harness.tool_call(seat=1))
         await fence.rollback(harness.driver.conversation)
@@ -448,8 +441,8 @@ async def _the_model_is_told_once_what_was_taken_back(harness: _Harness) -> None
     _assert_equal(harness.seats, [2, 3], "seats")
 
 
-@_scenario
-async def _a_sub_agent_is_told_that_its_call_was_taken_back(harness: _Harness) -> None:
+@_scenario("a sub agent is told that its call was taken back")
+async def _check_sub_agent_rollback_notice(harness: _Harness) -> None:
     harness.skip_without_history()
 
     async def cancel() -> str:
@@ -470,8 +463,8 @@ async def _a_sub_agent_is_told_that_its_call_was_taken_back(harness: _Harness) -
     _assert_equal(harness.seats, [3], "seats")
 
 
-@_scenario
-async def _a_rewind_takes_back_the_later_calls(harness: _Harness) -> None:
+@_scenario("a rewind takes back the later calls")
+async def _check_rewind(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence, harness.tool_call(seat=1))
@@ -484,8 +477,8 @@ async def _a_rewind_takes_back_the_later_calls(harness: _Harness) -> None:
     _assert_equal(harness.seats, [1, 2], "seats")
 
 
-@_scenario
-async def _a_rewind_needs_no_call_and_may_take_back_the_first(harness: _Harness) -> None:
+@_scenario("a rewind needs no call and may take back the first")
+async def _check_rewind_to_start(harness: _Harness) -> None:
     harness.skip_without_history()
     async with harness.open_fence() as fence:
         await harness.turn(fence)
@@ -497,16 +490,13 @@ async def _a_rewind_needs_no_call_and_may_take_back_the_first(harness: _Harness)
     _assert_equal((harness.attempted_seats, harness.seats), ([1], []), "starts and seats")
 
 
-@_scenario
-async def _a_model_takes_back_its_own_call_and_no_other(harness: _Harness) -> None:
+@_scenario("a model takes back its own call and no other")
+async def _check_rollback_by_model(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
-        other_script = Script(harness.tool_call(seat=8), harness.tool_call(seat=9), harness.tool_call(seat=10))
+        other_script = Script(*harness.bookings(8, 9, 10))
         await harness.create_driver("trip-8").turn(fence, {"book": harness.book}, other_script)
-        tool_calls = [
-            harness.tool_call(seat=1),
-            harness.tool_call(seat=2),
-            *(harness.tool_call("take_back", number=n) for n in (0, 3, -1, 1, 1)),
-        ]
+        tool_calls = harness.bookings(1, 2)
+        tool_calls += [harness.tool_call("take_back", number=n) for n in (0, 3, -1, 1, 1)]
         script = await harness.turn(fence, *tool_calls, take_back=take_back_tool(fence))
     _assert_equal(["1: book" in script.answers[2], "3: book" in script.answers[2]], [True, False], "calls in the list")
     _assert_equal(harness.seats, [2, 8, 9, 10], "seats")

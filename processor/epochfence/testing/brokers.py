@@ -43,16 +43,14 @@ def provide_test_cluster(directory: Path, default: str = "container") -> Iterato
     A local broker stores its data in `directory`. A broker started here is stopped on exit.
     """
     kind = os.environ.get(CLUSTER_KIND_VARIABLE) or default
-    provider_by_kind: dict[str, Callable[[], Any]] = {
+    providers: dict[str, Callable[[], Any]] = {
         "container": run_container_broker,
         "local": lambda: run_local_broker(directory),
         "given": use_existing_cluster,
     }
-    if kind not in provider_by_kind:
-        pytest.fail(
-            f"{CLUSTER_KIND_VARIABLE} must be one of {', '.join(provider_by_kind)}, it is {kind!r}", pytrace=False
-        )
-    with provider_by_kind[kind]() as cluster:
+    if kind not in providers:
+        pytest.fail(f"{CLUSTER_KIND_VARIABLE} must be one of {', '.join(providers)}, it is {kind!r}", pytrace=False)
+    with providers[kind]() as cluster:
         yield cluster
 
 

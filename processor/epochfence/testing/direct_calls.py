@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import CallIdentity, CallSite, StepState, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls import RunningCall
 from epochfence.clients.lazy_results import await_fully
@@ -71,10 +71,8 @@ class PassThroughFence:
 
     def intercept_calls(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
-        step = call_sites.StepState(
-            lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False
-        )
-        return call_sites.enter_site(call_sites.CallSite(self, step, lambda: None, running_tool=call))
+        step = StepState(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
+        return enter_site(CallSite(self, step, lambda: None, running_tool=call))
 
 
 @contextmanager

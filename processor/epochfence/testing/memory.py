@@ -152,9 +152,8 @@ class MemoryCluster:
 
     def committed_ends(self) -> dict[int, int]:
         """Return the end offset of each partition that has decisions."""
-        return {
-            partition.index: partition.decisions[-1].offset + 1 for partition in self._partitions if partition.decisions
-        }
+        non_empty = (partition for partition in self._partitions if partition.decisions)
+        return {partition.index: partition.decisions[-1].offset + 1 for partition in non_empty}
 
     def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
         """Return the decisions of unfinished calls in the latest snapshots, and the offsets to resume reading at."""
@@ -197,7 +196,7 @@ class MemoryCluster:
                     connection.take(committed)
             self._schedule_watchdog_soon()
 
-    # ---- the watchdog ---------------------------------------------------------------------------------------------
+    # ---- The watchdog ------------------------------------------------------------------------------------------------
     # The timer is set only while a call can time out. A periodic timer would hide deadlocks from the virtual loop.
 
     def _schedule_watchdog_soon(self) -> None:
@@ -218,9 +217,8 @@ class MemoryCluster:
     def _next_due_s(self) -> float | None:
         if not self._is_processor_running or not self._is_reachable:
             return None
-        return min(
-            (due_s for partition in self._partitions if (due_s := partition.next_due_s) is not None), default=None
-        )
+        due_times_s = (partition.next_due_s for partition in self._partitions)
+        return min((due_s for due_s in due_times_s if due_s is not None), default=None)
 
     def _run_watchdog(self) -> None:
         if self._is_processor_running and self._is_reachable:

@@ -74,12 +74,7 @@ class MemoryFence(Fence):
     @classmethod
     @asynccontextmanager
     async def open(
-        cls,
-        tools: Iterable[object],
-        *,
-        timeout: float | None = None,
-        settle: float | None = None,
-        **options: Any,
+        cls, tools: Iterable[object], *, timeout: float | None = None, settle: float | None = None, **options: Any
     ) -> "AsyncIterator[MemoryFence]":
         """Open the fence. `timeout` and `settle` (seconds) override those of all its tools until it closes.
 
@@ -101,9 +96,8 @@ class MemoryFence(Fence):
         with ExitStack() as stack:
             stack.enter_context(injector.check_on_exit())
             for tool in collect_tools(tools)[0].values():
-                stack.enter_context(
-                    patch.multiple(tool, **injector.wrap_functions(tool), **_build_time_overrides(timeout, settle))
-                )
+                overrides = injector.wrap_functions(tool) | _build_time_overrides(timeout, settle)
+                stack.enter_context(patch.multiple(tool, **overrides))
             async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as base_fence:
                 fence = cast(MemoryFence, base_fence)
                 fence.cluster = cluster
@@ -184,7 +178,8 @@ class _FaultInjector:
         try:
             yield
         finally:
-            for name, error in self._broken_undos.values():
+            if self._broken_undos:
+                name, error = next(iter(self._broken_undos.values()))
                 raise UndoKeepsFailingError(f"the undo of {name} keeps failing: {error!r}") from error
         unused = [f"{fault}({name})" for name, faults in self.faults_by_tool.items() for fault in faults]
         if unused:
@@ -209,6 +204,7 @@ class _FaultInjector:
             with ExitStack() as fault_context:
                 delay_s = fault_context.enter_context(self._apply_next_fault(tool))
                 if delay_s:
+                    # Sleep on the loop, whose clock may be virtual.
                     asyncio.run_coroutine_threadsafe(asyncio.sleep(delay_s), self._loop).result()
                 result = function(*args, **kwargs)
                 # If the function returned an awaitable, the fault must stay active until that completes.

@@ -7,13 +7,7 @@ processor. The watchdog produces Timeout events for calls that are still open `g
 from collections.abc import Iterable
 from concurrent.futures import Future
 
-from epochfence.engine.snapshots import (
-    SNAPSHOT_INTERVAL,
-    EntriesByIncarnation,
-    PartialEntry,
-    SnapshotWriter,
-    read_entries,
-)
+from epochfence.engine import snapshots
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.committed_decision import CommittedDecision
@@ -41,7 +35,7 @@ class MemoryPartition:
         topic_metadata: TopicFacts,
         parameters: Parameters,
         grace_ms: int | None,
-        snapshot_interval: int = SNAPSHOT_INTERVAL,
+        snapshot_interval: int = snapshots.SNAPSHOT_INTERVAL,
     ) -> None:
         self.index = index
         self.log = MemoryLog(topic_metadata)
@@ -49,28 +43,25 @@ class MemoryPartition:
         self._topic_metadata = topic_metadata
         self._records: dict[str, CallRecord] = {}
         state = TaskState(Partition(parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
-        snapshots = SnapshotWriter(self._restore_snapshot_entries, snapshot_interval)
-        self._task = PartitionTask(
-            index, topic_metadata, parameters, build_event_decoders(NoLookup()), state, snapshots=snapshots
-        )
+        snapshot_writer = snapshots.SnapshotWriter(self._restore_snapshot_entries, snapshot_interval)
+        decoders = build_event_decoders(NoLookup())
+        self._task = PartitionTask(index, topic_metadata, parameters, decoders, state, snapshots=snapshot_writer)
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
         self._decoder = OutputDecoder(NoLookup())
 
     def _restore_snapshot_entries(
-        self, lost_entries: list[PartialEntry], until_seq: int
-    ) -> "Future[EntriesByIncarnation]":
-        restored: Future[EntriesByIncarnation] = Future()
-        restored.set_result(
-            read_entries(self.log, self._topic_metadata.decisions_topic, self._decoder, lost_entries, until_seq)
-        )
+        self, lost_entries: list[snapshots.PartialEntry], until_seq: int
+    ) -> Future[snapshots.EntriesByIncarnation]:
+        topic = self._topic_metadata.decisions_topic
+        restored: Future[snapshots.EntriesByIncarnation] = Future()
+        restored.set_result(snapshots.read_entries(self.log, topic, self._decoder, lost_entries, until_seq))
         return restored
 
     def find_open_work(self, start_offset: int, tool_prefix: str) -> OpenWork | None:
         """Return the unfinished calls' decisions from the latest snapshot at or after `start_offset`, if any."""
         topic = self._topic_metadata.decisions_topic
-        snapshot = find_newest_snapshot(
-            self.log, topic, self._decoder, Bounds(start_offset, self.log.end_offsets[topic])
-        )
+        bounds = Bounds(start_offset, self.log.end_offsets[topic])
+        snapshot = find_newest_snapshot(self.log, topic, self._decoder, bounds)
         if snapshot is None:
             return None
         work = fetch_snapshot_work(snapshot, lambda seqs: [self.decisions[seq - 1] for seq in seqs], tool_prefix)
@@ -108,10 +99,9 @@ class MemoryPartition:
         if self._watchdog is not None:
             self._watchdog.observe(changes.changed.values(), now_s)
             self._watchdog.remove_expired(changes.expired)
+        decode = self._decoder.decode_decision
         new_decisions = [
-            CommittedDecision(
-                self._decoder.decode_decision(record.value), self.index, record.offset, record.timestamp_ms
-            )
+            CommittedDecision(decode(record.value), self.index, record.offset, record.timestamp_ms)
             for record in self.log.topics[self._topic_metadata.decisions_topic][len(self.decisions) :]
         ]
         self.decisions += new_decisions
@@ -124,9 +114,7 @@ class MemoryPartition:
     @property
     def next_due_s(self) -> float | None:
         """The earliest event loop time at which a watchdog timeout may be due."""
-        if self._watchdog is None:
-            return None
-        return self._watchdog.next_due_s
+        return None if self._watchdog is None else self._watchdog.next_due_s
 
     def collect_due_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
         if self._watchdog is None:

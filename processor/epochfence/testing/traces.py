@@ -215,6 +215,4 @@ class Trace:
 
 
 def _encode_body(body: str | bytes | None) -> Any:
-    if isinstance(body, bytes):
-        return to_json(body)
-    return body
+    return to_json(body) if isinstance(body, bytes) else body

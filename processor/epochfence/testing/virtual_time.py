@@ -148,9 +148,8 @@ class _PacingSelector(selectors.DefaultSelector):
         threads = self._busy_threads.find()
         if threads or self._has_open_socket():
             if self._idle_s < _IDLE_TIMEOUT_S:
-                return self._wait_in_real_time(
-                    until_timer_s, _THREAD_POLL_S if threads else _IDLE_TIMEOUT_S - self._idle_s
-                )
+                max_wait_s = _THREAD_POLL_S if threads else _IDLE_TIMEOUT_S - self._idle_s
+                return self._wait_in_real_time(until_timer_s, max_wait_s)
             self._stop_waiting_for(threads)
         events = super().select(0)
         if events:
@@ -196,12 +195,10 @@ class _PacingSelector(selectors.DefaultSelector):
         """Warn if sleeping or blocking I/O stalled the loop past a timer. CPU work, such as an import, is ignored."""
         blocked_s = time.monotonic() - self._resumed_at_s
         self._resumed_at_s = math.inf
-        if (
-            blocked_s < _BLOCKED_WARNING_S
-            or time.thread_time() - self._resumed_cpu_s > blocked_s * _MAX_BLOCKED_CPU_SHARE
-        ):
+        if blocked_s < _BLOCKED_WARNING_S:
             return
-        if any(timer.when() <= self._loop.time() + blocked_s for timer in self._loop.timers()):
+        was_computing = time.thread_time() - self._resumed_cpu_s > blocked_s * _MAX_BLOCKED_CPU_SHARE
+        if not was_computing and any(timer.when() <= self._loop.time() + blocked_s for timer in self._loop.timers()):
             _warn(f"async code has blocked the event loop for {blocked_s:.1f} s, and the virtual clock stood still")
 
 

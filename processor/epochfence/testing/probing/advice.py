@@ -77,6 +77,9 @@ REUSED_KEY_FIX = (
     "After an undo the model may call again, and would be told of a success that has no effect. Send this_call().uuid "
     "as the idempotency key, not a value made from the arguments."
 )
+RETRY_RESULT_NOTE = "a retry returns another answer than the first try. The caller and the undo may get either"
+LOOKUP_RESULT_NOTE = "lookup returns another answer than the tool. The caller and the undo may get either"
+UNDECLARED_NOTE = "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
 EARLY_RETURN_NOTE = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"

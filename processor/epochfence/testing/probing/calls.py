@@ -86,11 +86,8 @@ class ProbedCall(PassThroughFence):
             earlier_in_doubt=attempts > 1,
             trusts_own_status=self._runtime_tool.trusts_own_status,
         )
-        return (
-            verdict is AttemptVerdict.IN_DOUBT
-            and self._runtime_tool.finishes
-            and self._runtime_tool.has_attempt_after(attempts)
-        )
+        is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
+        return is_in_doubt and self._runtime_tool.finishes and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
         """Run the tool's `resource`, `labels` and `before` callbacks, as the fence does before the first attempt."""
@@ -117,9 +114,8 @@ class ProbedCall(PassThroughFence):
             if self._was_awaitable and self.is_on_loop_thread:
                 raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
             if self._was_awaitable:
-                self.return_value = asyncio.run_coroutine_threadsafe(
-                    await_fully(self.return_value), self._loop
-                ).result()
+                future = asyncio.run_coroutine_threadsafe(await_fully(self.return_value), self._loop)
+                self.return_value = future.result()
 
     @property
     def is_on_loop_thread(self) -> bool:
@@ -201,9 +197,8 @@ class ProbedCall(PassThroughFence):
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Make a nested call to an async tool."""
-        future = asyncio.run_coroutine_threadsafe(
-            self._open_nested_call(_bind_arguments(tool, args, named)), self._loop
-        )
+        arguments = _bind_arguments(tool, args, named)
+        future = asyncio.run_coroutine_threadsafe(self._open_nested_call(arguments), self._loop)
         nested = await asyncio.wrap_future(future)
         if not nested.has_succeeded:
             await nested.attempt(args, named)
@@ -215,9 +210,8 @@ class ProbedCall(PassThroughFence):
             return self.call_function(tool, args, named)
         if self.is_on_loop_thread:
             raise MisplacedError(f"{tool.name} is a plain function: make it `async def`, or call it in a thread")
-        nested = asyncio.run_coroutine_threadsafe(
-            self._open_nested_call(_bind_arguments(tool, args, named)), self._loop
-        ).result()
+        arguments = _bind_arguments(tool, args, named)
+        nested = asyncio.run_coroutine_threadsafe(self._open_nested_call(arguments), self._loop).result()
         if not nested.has_succeeded:
             nested.attempt_blocking(args, named)
         if tool.wraps_coroutine_function and nested._was_awaitable:

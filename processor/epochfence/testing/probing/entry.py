@@ -185,9 +185,8 @@ def _require_fence_opens(tool: FencedTool) -> None:
 async def _run_scenarios(session: ProbeSession) -> str:
     """Run the applicable scenarios, and return the skip reason for any check left without a result."""
     for check, run_scenario, prerequisites in SCENARIOS:
-        if check in session.results.skipped or session.has_failed(
-            ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *prerequisites
-        ):
+        is_blocked = session.has_failed(ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *prerequisites)
+        if is_blocked or check in session.results.skipped:
             continue
         stop_reason = ""
         try:

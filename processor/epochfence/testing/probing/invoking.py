@@ -34,21 +34,17 @@ class ToolInvoker:
         self._target = target
         self._context = context
         packages = (base.__module__.partition(".")[0] for base in type(target).__mro__)
-        self._driver = next(
-            (_DRIVER_BY_PACKAGE[package] for package in packages if package in _DRIVER_BY_PACKAGE), None
-        )
+        drivers = (_DRIVER_BY_PACKAGE[package] for package in packages if package in _DRIVER_BY_PACKAGE)
+        self._driver = next(drivers, None)
 
     async def invoke(self, arguments: Arguments) -> Any:
         """Call the tool once. A sync tool runs in another thread, so that it cannot block this event loop."""
-        arguments = {
-            name: value if name in self.tool.unlogged else _copy_containers(value) for name, value in arguments.items()
-        }
+        unlogged = self.tool.unlogged
+        arguments = {name: value if name in unlogged else _copy_containers(value) for name, value in arguments.items()}
         if self._driver is None:
             parameters = get_signature(self._target).parameters.values()
-            positional = [
-                param.name for param in parameters if param.kind is param.POSITIONAL_ONLY and param.name in arguments
-            ]
-            args = [arguments.pop(name) for name in positional]
+            positional = [param.name for param in parameters if param.kind is param.POSITIONAL_ONLY]
+            args = [arguments.pop(name) for name in positional if name in arguments]
             return await call_detached(partial(self._target, *args, **arguments))
         coroutine = self._driver(self._target, self.tool.name, arguments, self._context)
         if inspect.iscoroutinefunction(self.tool.function):
@@ -66,18 +62,15 @@ def _copy_containers(value: Any) -> Any:
 
 
 async def _invoke_langchain(tool: Any, name: str, arguments: Arguments, config: Any) -> Any:
-    return await tool.ainvoke(
-        {"type": "tool_call", "name": tool.name, "args": arguments, "id": _PLACEHOLDER_ID}, config
-    )
+    tool_call = {"type": "tool_call", "name": tool.name, "args": arguments, "id": _PLACEHOLDER_ID}
+    return await tool.ainvoke(tool_call, config)
 
 
 async def _invoke_openai_agents(tool: Any, name: str, arguments: Arguments, context: Any) -> Any:
     arguments_json = json.dumps(arguments)
-    tool_context = import_module("agents.tool_context").ToolContext
-    return await tool.on_invoke_tool(
-        tool_context(context, tool_name=name, tool_call_id=_PLACEHOLDER_ID, tool_arguments=arguments_json),
-        arguments_json,
-    )
+    context_type = import_module("agents.tool_context").ToolContext
+    tool_context = context_type(context, tool_name=name, tool_call_id=_PLACEHOLDER_ID, tool_arguments=arguments_json)
+    return await tool.on_invoke_tool(tool_context, arguments_json)
 
 
 async def _invoke_pydantic_ai(tool: Any, name: str, arguments: Arguments, deps: Any) -> Any:
@@ -100,11 +93,9 @@ async def _invoke_google_adk(tool: Any, name: str, arguments: Arguments, state: 
     agents = import_module("google.adk.agents")
     sessions = import_module("google.adk.sessions").InMemorySessionService()
     session = await sessions.create_session(app_name=_PLACEHOLDER_ID, user_id=_PLACEHOLDER_ID, state=state)
+    agent = agents.BaseAgent(name=_PLACEHOLDER_ID)
     invocation = agents.InvocationContext(
-        session_service=sessions,
-        invocation_id=_PLACEHOLDER_ID,
-        agent=agents.BaseAgent(name=_PLACEHOLDER_ID),
-        session=session,
+        session_service=sessions, invocation_id=_PLACEHOLDER_ID, agent=agent, session=session
     )
     context = import_module("google.adk.tools").ToolContext(invocation, function_call_id=_PLACEHOLDER_ID)
     if hasattr(tool, "get_tools"):

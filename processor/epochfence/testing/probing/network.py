@@ -4,6 +4,9 @@ After a fault it recovers as the fence would (lookup, retry or undo), and checks
 outcome reported to the caller: exactly one effect after a success, and none after a refusal or an undo. Fault-free
 *baseline* calls show what one effect looks like. A call that the fence would escalate to an operator (`PersonNeeded`)
 passes, because no wrong outcome is reported.
+
+Example: the response to `POST /bookings` is dropped, and the tool's SDK silently resends the request. The tool succeeds
+with two bookings where each baseline made one, so the check fails.
 """
 
 import asyncio
@@ -46,7 +49,8 @@ async def check_network_faults(session: ProbeSession) -> None:
     else:
         if runner.injected_count:
             session.results.add_pass(check)
-        session.results.add_skip(check, "the tool has no connection that the probe may break")
+        else:
+            session.results.add_skip(check, "the tool has no connection that the probe may break")
     session.results.network = f"faults played: {runner.injected_count}. {advice.COVERAGE_NOTE}"
     with session.run_check(check, record_pass=False):
         await session.clean_up()
@@ -69,6 +73,7 @@ class _NetworkFaultRunner:
         self.injected_count = 0
         self._session = session
         self._tool = session.tool
+        self._can_restore = session.has_reset or session.tool.undo is not None
         self._exempt: WeakSet[object] = WeakSet()
         self._baselines: list[StateChange] = []
         self._baseline_durations_s: list[float] = []
@@ -84,9 +89,8 @@ class _NetworkFaultRunner:
         reused_connections = warm_up.connections & reference.connections
         for connection in reused_connections & WeakSet(reference.stateful_connections):
             self._exempt.add(connection)
-            self._session.results.add_note(
-                advice.PERSISTENT_CONNECTION_NOTE.format(reference.stateful_connections[connection])
-            )
+            peer = reference.stateful_connections[connection]
+            self._session.results.add_note(advice.PERSISTENT_CONNECTION_NOTE.format(peer))
         if self._exempt:
             reference = await self._run_baseline()
         uses_keep_alive = bool(reused_connections - self._exempt)
@@ -100,13 +104,11 @@ class _NetworkFaultRunner:
                 # exchange numbers match the reference.
                 if uses_keep_alive and self.injected_count:
                     await self._run_baseline(disable_keep_alive=disable_keep_alive)
-                await self._run_with_fault(
-                    Traffic(fault, exchange.number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
-                )
+                traffic = Traffic(fault, exchange.number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
+                await self._run_with_fault(traffic)
         if uses_keep_alive:
             await self._run_baseline()
-        can_restore = self._session.has_reset or self._tool.undo is not None
-        if not can_restore and not has_stable_sum_delta(self._baselines):
+        if not self._can_restore and not has_stable_sum_delta(self._baselines):
             self._session.results.add_note(advice.VARYING_NUMBERS_NOTE)
 
     async def _reset_and_open_call(self) -> ProbedCall:
@@ -136,8 +138,7 @@ class _NetworkFaultRunner:
                 raise CheckFailedError(problem, fix=advice.NO_RECONNECT_FIX)
             raise CannotRepeatError(f"an equal call {outcome}")
         await asyncio.sleep(observe_after_s)
-        can_restore = session.has_reset or self._tool.undo is not None
-        state = await self._wait_for_change() if can_restore else await session.observe()
+        state = await self._wait_for_change() if self._can_restore else await session.observe()
         if state == session.start_state:
             raise CannotRepeatError("an equal call changes nothing")
         self._baselines.append(StateChange.between(session.start_state, state))
@@ -185,7 +186,7 @@ class _NetworkFaultRunner:
         """Recover a call whose outcome is unknown, as the fence would: look it up, retry if safe, otherwise undo."""
         is_found = await self._look_up(call)
         for _ in range(_MAX_RETRIES):
-            is_retry_safe = self._tool.idempotent or is_found is False
+            is_retry_safe = self._tool.idempotent or is_found is False  # None means unknown
             if is_found or not is_retry_safe or not call.is_retryable:
                 break
             await self._session.send(call, "is retried by the fence")
@@ -214,10 +215,9 @@ class _NetworkFaultRunner:
                     return True
             except CheckFailedError:
                 return None
+            before = session.start_state
             state = await session.observe()
-            if state == session.start_state or not StateChange.between(session.start_state, state).matches(
-                self._baselines
-            ):
+            if state == before or not StateChange.between(before, state).matches(self._baselines):
                 break  # only a complete effect is worth waiting for
         return False
 

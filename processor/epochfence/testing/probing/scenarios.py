@@ -32,9 +32,8 @@ class CannotRepeatError(Exception):
 
 async def _check_first_call(session: ProbeSession) -> None:
     """Run as many checks as possible on a single call, because the backend may accept it only once."""
-    await session.expect_unchanged(
-        session.start_state, "two readings differ, with no write between them", advice.UNSTABLE_STATE_FIX
-    )
+    problem = "two readings differ, with no write between them"
+    await session.expect_unchanged(session.start_state, problem, advice.UNSTABLE_STATE_FIX)
     call = await session.open_call()
     if session.tool.lookup is not None:
         with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
@@ -60,8 +59,10 @@ async def _check_first_call(session: ProbeSession) -> None:
     if lookup_works and session.can_make_sibling:
         with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _check_lookup_ignores_sibling(session, state_after_call)
-    if session.tool.undo is None or (session.results.findings and await session.observe() != state_after_call):
+    if session.tool.undo is None:
         return
+    if session.results.findings and await session.observe() != state_after_call:
+        return  # a failed check has left extra effects, for which the undo would be blamed
     if await _check_rollback(session, call) and lookup_works and session.tool.key is not None:
         with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _check_lookup_after_undo(session)
@@ -70,15 +71,12 @@ async def _check_first_call(session: ProbeSession) -> None:
 async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
     first_result = call.stored_result
     await session.send(call, "is sent again with the same key")
-    await session.expect_unchanged(
-        state_after_call, "the tool says idempotent=True, and its second request changed the state"
-    )
+    problem = "the tool says idempotent=True, and its second request changed the state"
+    await session.expect_unchanged(state_after_call, problem)
     if not call.has_succeeded and session.tool.lookup is None:
         raise CheckFailedError(f"a retry cannot recover a lost answer: it {session.describe_outcome(call)}")
     if call.stored_result != first_result:
-        session.results.add_note(
-            "a retry returns another answer than the first try. The caller and the undo may get either"
-        )
+        session.results.add_note(advice.RETRY_RESULT_NOTE)
 
 
 async def _check_rollback(session: ProbeSession, call: ProbedCall) -> bool:
@@ -103,9 +101,13 @@ async def _check_repeated_undo(session: ProbeSession, call: ProbedCall, *, with_
 # ---- Lookups ---------------------------------------------------------------------------------------------------------
 
 
+def _parse_return_value(serialized_result: bytes | None) -> Any:
+    return parse_json_object(serialized_result).get("returned")
+
+
 def _expect_not_found(lookup_result: bytes | None) -> None:
     if lookup_result is not None:
-        result_text = truncate(repr(parse_json_object(lookup_result).get("returned")))
+        result_text = truncate(repr(_parse_return_value(lookup_result)))
         raise CheckFailedError("lookup found a call that never reached the backend", "None", result_text)
 
 
@@ -121,12 +123,8 @@ async def _check_lookup_after_call(session: ProbeSession, call: ProbedCall) -> N
                 # This lookup raises to signal "not found", which has already been reported.
                 return False
             raise
-        if lookup_result is not None and parse_json_object(lookup_result).get("returned") != parse_json_object(
-            call.stored_result
-        ).get("returned"):
-            session.results.add_note(
-                "lookup returns another answer than the tool. The caller and the undo may get either"
-            )
+        if lookup_result is not None and _parse_return_value(lookup_result) != _parse_return_value(call.stored_result):
+            session.results.add_note(advice.LOOKUP_RESULT_NOTE)
         return lookup_result is not None
 
     with session.run_check(ProbeCheck.LOOKUP_AFTER_CALL):
@@ -155,16 +153,14 @@ async def _measure_lag(session: ProbeSession, reader: str, finds_effect: Callabl
 
 async def _check_lookup_ignores_sibling(session: ProbeSession, state_after_call: Any) -> None:
     sibling = await session.open_call(session.sibling_overrides)
-    lookup_result = await session.look_up(
-        sibling, f"which has {session.sibling_description}, and whose request is lost"
-    )
-    if lookup_result is not None and session.tool.before is not None:
+    result = await session.look_up(sibling, f"which has {session.sibling_description}, and whose request is lost")
+    if result is not None and session.tool.before is not None:
         # For a tool that sets a value, lookup may report success whoever set it. Accept that if sending the sibling
         # changes nothing.
         await session.send(sibling, "is sent, to see whether it had anything left to do")
         if sibling.has_succeeded and await session.observe() == state_after_call:
             return
-    _expect_not_found(lookup_result)
+    _expect_not_found(result)
 
 
 async def _check_lookup_after_undo(session: ProbeSession) -> None:
@@ -208,9 +204,8 @@ async def _check_lost_request(session: ProbeSession) -> None:
     session.record_step("the request of call A is lost")
     for when in ("", "once more"):
         await session.undo(call, with_result=False, when=when)
-        await session.expect_restored(
-            session.start_state, "the undo changed the state, although its call had done nothing"
-        )
+        problem = "the undo changed the state, although its call had done nothing"
+        await session.expect_restored(session.start_state, problem)
 
 
 async def _check_lost_result(session: ProbeSession) -> None:
@@ -278,14 +273,12 @@ async def _check_refused_call(session: ProbeSession) -> None:
     call = await session.open_call(session.refused_overrides)
     await session.send(call, "is sent with the arguments that the backend refuses")
     if call.has_succeeded:
-        await session.expect_unchanged(
-            session.start_state, "the backend accepted the call", "Give refused= arguments that it refuses."
-        )
+        problem = "the backend accepted the call"
+        await session.expect_unchanged(session.start_state, problem, "Give refused= arguments that it refuses.")
         raise CheckFailedError("the tool returned normally, so the fence would commit the refused call as a success")
     if call.is_refused:
-        await session.expect_restored(
-            session.start_state, "the call is declared to have no effect, and it changed the state"
-        )
+        problem = "the call is declared to have no effect, and it changed the state"
+        await session.expect_restored(session.start_state, problem)
         return
     if tool.undo is None and tool.lookup is None:
         raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
@@ -296,12 +289,9 @@ async def _check_refused_call(session: ProbeSession) -> None:
     else:
         await session.wait_out_lag()
         _expect_not_found(await session.look_up(call, "after the refusal"))
-        await session.expect_unchanged(
-            session.start_state, "the refused call changed the state, and lookup does not show that"
-        )
-    session.results.add_note(
-        "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
-    )
+        problem = "the refused call changed the state, and lookup does not show that"
+        await session.expect_unchanged(session.start_state, problem)
+    session.results.add_note(advice.UNDECLARED_NOTE)
 
 
 async def _check_lookup_after_refusal(session: ProbeSession, call: ProbedCall) -> None:
@@ -311,9 +301,8 @@ async def _check_lookup_after_refusal(session: ProbeSession, call: ProbedCall) -
     except CheckFailedError:
         return  # it cannot tell, so the undo runs
     if lookup_result is not None:
-        raise CheckFailedError(
-            "lookup finds the refused call, which would count as a success", fix=advice.DECLINED_REQUEST_FIX
-        )
+        problem = "lookup finds the refused call, which would count as a success"
+        raise CheckFailedError(problem, fix=advice.DECLINED_REQUEST_FIX)
 
 
 class ProbeScenario(NamedTuple):

@@ -117,9 +117,8 @@ class ProbeSession:
         except CheckFailedError as failure:
             fix = failure.fix or f"{advice.FIX_BY_CHECK[check]} {failure.hint}".strip()
             steps = failure.steps or self.steps
-            self.results.add_finding(
-                ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
-            )
+            finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
+            self.results.add_finding(finding)
         except ProbeStoppedError as stop:
             if str(stop) not in (finding.problem for finding in self.results.findings):
                 self.results.add_finding(ProbeFinding(check, str(stop), self.steps, fix=stop.fix))
@@ -173,10 +172,12 @@ class ProbeSession:
             try:
                 return await function()
             except (Exception, SystemExit, asyncio.CancelledError) as error:
+                # Only a real cancellation propagates. A stray CancelledError from user code fails the check.
                 if task.cancelling():
                     raise asyncio.CancelledError from None
                 raise CheckFailedError(f"{label} raised {self._describe_error(error)}") from error
 
+        # A scenario may poll `lookup` and `observe` from two tasks, but user functions must not overlap.
         async with self._user_code_lock:
             if self._hang_error is None:
                 task = asyncio.create_task(run_isolated())
@@ -292,9 +293,8 @@ class ProbeSession:
             return
         # A state seen neither before nor after the call suggests that the undo left a record, such as a refund.
         is_new_state = len(self._seen_states) > 1 and observed not in self._seen_states
-        raise CheckFailedError(
-            problem, *format_difference(expected, observed), fix, hint=advice.UNDO_RECORDS_HINT if is_new_state else ""
-        )
+        hint = advice.UNDO_RECORDS_HINT if is_new_state else ""
+        raise CheckFailedError(problem, *format_difference(expected, observed), fix, hint=hint)
 
     # ---- Calls -------------------------------------------------------------------------------------------------------
 
@@ -309,9 +309,8 @@ class ProbeSession:
             await call.prepare()
             return call
 
-        call = await self._run_user_code(
-            "preparing the call (its arguments, key, resource, labels and before)", prepare
-        )
+        label = "preparing the call (its arguments, key, resource, labels and before)"
+        call = await self._run_user_code(label, prepare)
         self._arguments_by_call[call] = arguments
         return call
 
@@ -331,7 +330,8 @@ class ProbeSession:
             self.record_step(f"the tool {self.describe_outcome(call)}")
         else:
             self._steps[step_index] += f", and {self.describe_outcome(call)}"
-        if not has_fault and time.monotonic() - started_s > (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000:
+        timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
+        if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
         if call.is_refused and call.stored_result is None:
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
@@ -351,7 +351,8 @@ class ProbeSession:
     async def undo(self, call: ProbedCall, *, with_result: bool, when: str = "") -> None:
         """Run the undo, with up to two retries if it raises. `when` only describes the step in the report."""
         result_text = "with the answer" if with_result else "without an answer"
-        self.record_step(f"the undo of {self.get_call_label(call)} runs {result_text}{when and ', '}{when}")
+        step = f"the undo of {self.get_call_label(call)} runs {result_text}"
+        self.record_step(f"{step}, {when}" if when else step)
         failures: list[CheckFailedError] = []
         for delay_s in (0, self.wait_timeout_s / 4, self.wait_timeout_s * 3 / 4):
             await asyncio.sleep(delay_s)
