@@ -187,7 +187,7 @@ class ProbeSession:
                     task.cancel()
                 if task.done():
                     return task.result()
-                problem = f"{label} hangs: it has not returned within {self._hang_timeout_s:g} s"
+                problem = f"{label} hangs: it has not returned within {self._hang_timeout_s + extra_s:g} s"
                 self._hang_error = ProbeStoppedError(problem, advice.HANG_FIX)
             raise self._hang_error
 

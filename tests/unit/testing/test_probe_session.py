@@ -1,0 +1,30 @@
+"""The time limit on the steps of a probe."""
+
+import asyncio
+
+import pytest
+
+from epochfence.agents import fenced
+from epochfence.testing import run
+from epochfence.testing.probing.exchanges import NetworkFault, Traffic
+from epochfence.testing.probing.invoking import ToolInvoker
+from epochfence.testing.probing.session import ProbeSession, ProbeStoppedError
+
+
+@pytest.mark.parametrize(("fault", "waited_s"), [(None, 5), (NetworkFault.RESPONSE_LOST, 25)])
+def test_hang_reports_the_time_waited(fault: NetworkFault | None, waited_s: int) -> None:
+    @fenced(undo=lambda undo: None)
+    async def book() -> None:
+        await asyncio.Event().wait()
+
+    async def scenario() -> None:
+        invoker = ToolInvoker(book, None)
+        session = ProbeSession(
+            invoker, {}, observe=dict, reset=None, refused_overrides=None, sibling_overrides=None, hang_timeout_s=5
+        )
+        call = await session.open_call()
+        with pytest.raises(ProbeStoppedError, match=f"within {waited_s} s"):
+            await session.send(call, traffic=Traffic(fault))
+        assert round(asyncio.get_running_loop().time()) == waited_s
+
+    run(scenario())
