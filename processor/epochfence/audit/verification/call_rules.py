@@ -96,17 +96,17 @@ class CallInvariantChecker:
         timestamp_ms: int,
         report: FindingCallback,
         opened_before_range: bool = False,
-    ) -> str | None:
-        """Check one decision. Returns the counter name "late_answers" for a stale result, otherwise None.
+    ) -> bool:
+        """Check one decision, and return whether its event is a result with a stale fence token.
 
         With `opened_before_range`, the call's earlier history is unavailable, so the first decision seen is trusted.
         """
         if decision.call_seq == 0:
             # The decision does not belong to any call's history.
-            return None
+            return False
         if opened_before_range and decision.call_id not in self._calls:
             self._start_tracking(decision, offset, timestamp_ms)
-            return None
+            return False
         call = self._get_call_and_check_seq(decision, report)
         is_stale = False
         if isinstance(event, Result | Compensation):
@@ -115,7 +115,7 @@ class CallInvariantChecker:
         call.dispatch = _to_logged_dispatch(decision, offset, timestamp_ms) or call.dispatch
         call.call_seq = decision.call_seq
         call.live_epoch = decision.live_epoch
-        return "late_answers" if is_stale else None
+        return is_stale
 
     def _start_tracking(self, decision: Decision, offset: int, timestamp_ms: int) -> None:
         dispatch = _to_logged_dispatch(decision, offset, timestamp_ms)
@@ -125,7 +125,7 @@ class CallInvariantChecker:
             decision.live_epoch,
             decision.committed_epoch,
             dispatch,
-            not dispatch,
+            dispatch_unknown=dispatch is None,
         )
 
     def __len__(self) -> int:
@@ -180,22 +180,17 @@ class CallInvariantChecker:
         elif dispatch.timestamp_ms > result_ms:
             report(
                 FindingKind.ANSWERED_EARLY,
-                f"{action} of epoch {event.epoch} was released at {dispatch.timestamp_ms} ms (offset {dispatch.offset}), "
-                f"its answer was written at {result_ms} ms",
+                f"{action} of epoch {event.epoch} was released at {dispatch.timestamp_ms} ms "
+                f"(offset {dispatch.offset}), its answer was written at {result_ms} ms",
             )
 
     def _check_single_commit(self, call: _TrackedCall, decision: Decision, report: FindingCallback) -> None:
+        epoch = decision.committed_epoch
         if decision.verdict is Verdict.COMMIT and call.committed_epoch is not None:
-            report(
-                FindingKind.SECOND_COMMIT,
-                f"epoch {decision.committed_epoch} commits, and epoch {call.committed_epoch} did before",
-            )
-        elif decision.verdict is not Verdict.COMMIT and decision.committed_epoch != call.committed_epoch:
-            report(
-                FindingKind.SECOND_COMMIT,
-                f"the committed epoch is {decision.committed_epoch}, and was {call.committed_epoch}",
-            )
-        call.committed_epoch = decision.committed_epoch
+            report(FindingKind.SECOND_COMMIT, f"epoch {epoch} commits, and epoch {call.committed_epoch} did before")
+        elif decision.verdict is not Verdict.COMMIT and epoch != call.committed_epoch:
+            report(FindingKind.SECOND_COMMIT, f"the committed epoch is {epoch}, and was {call.committed_epoch}")
+        call.committed_epoch = epoch
 
 
 def _to_logged_dispatch(decision: Decision, offset: int, timestamp_ms: int) -> _LoggedDispatch | None:

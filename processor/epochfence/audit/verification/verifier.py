@@ -7,13 +7,13 @@ checkpoint follows are *void*, and are listed but not checked. `prove` is the en
 For each decision, it checks that:
 
 1. Its `seq` is the next one.
-2. It refers to the next record of its input topic.
-3. It satisfies the per-call invariants (call_rules.py).
-4. Replaying the input through the fold gives the same decision.
+2. It refers to the next record of its input topic (`InputVerifier`).
+3. It satisfies the per-call invariants (`CallInvariantChecker`).
+4. Replaying the input through the fold gives the same decision (`_ReplayChecker`).
 
 At each checkpoint, it checks that:
 
-5. The recomputed hash chain matches.
+5. The recomputed hash chain (`_ChainChecker`) and input offsets (`CheckpointChecker`) match.
 6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
 
 Finally it checks the order of undo calls across partitions. After a mismatch it adopts the logged state, so that each
@@ -85,16 +85,11 @@ from epochfence.replay.input_matching import (
 )
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.system.gc_tuning import reduce_gc_frequency
-from epochfence.wire.codec import (
-    EventDecoder,
-    OutputDecoder,
-    build_event_decoders,
-)
+from epochfence.wire.codec import EventDecoder, OutputDecoder, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-# ---- counting ---------------------------------------------------------------------------------------------------
 
-
+_DECISION_FIELDS: Final = tuple(field.name for field in fields(Decision))
 _COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
 
 
@@ -128,61 +123,65 @@ class DecisionCounter:
             self.newest_ms = timestamp_ms
 
 
-# ---- matching decisions to inputs ------------------------------------------------------------------------------------
-
-
 class InputVerifier:
     """Pairs each decision with its input record, and reports inputs that are missing, skipped or decided twice."""
 
     def __init__(
-        self, partition: int, topic_metadata: TopicFacts, walk: InputMatcher, reporter: FindingReporter, proof: Proof
+        self, partition: int, metadata: TopicFacts, matcher: InputMatcher, reporter: FindingReporter, proof: Proof
     ) -> None:
         self._partition = partition
-        self._topics = topic_metadata.input_topics
-        self._walk = walk
+        self._topics = metadata.input_topics
+        self._matcher = matcher
         self._report = reporter.report_decision
         self._proof = proof
         self.deleted_count = 0
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
         """Return the decision's input (or None), and whether the input is lost rather than already consumed."""
-        input_ref = decision.input
-        topic_index = self._walk.find_topic_index(decision.input)
+        ref = decision.input
+        topic_index = self._matcher.find_topic_index(decision.input)
         expected_offset = 0
         if topic_index is not None:
-            expected_offset = self._walk.inputs.next_offsets[topic_index]
-        status, fold_input, skipped = self._walk.match(decision)
+            expected_offset = self._matcher.inputs.next_offsets[topic_index]
+        status, fold_input, skipped = self._matcher.match(decision)
         self.report_undecided(skipped)
         if status is InputStatus.WRONG_TOPIC_PARTITION:
             self._report_foreign_input(logged, decision)
         elif status is InputStatus.ALREADY_CONSUMED:
-            detail = f"{input_ref.topic}@{input_ref.offset} was decided before, or skipped"
-            diff = describe_difference("input.offset", input_ref.offset, expected_offset)
+            detail = f"{ref.topic}@{ref.offset} was decided before, or skipped"
+            diff = describe_difference("input.offset", ref.offset, expected_offset)
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail, *diff)
         elif status is InputStatus.DELETED:
             self.deleted_count += 1
         elif status is InputStatus.MISSING:
             assert topic_index is not None
-            detail = f"it answers {input_ref.topic}@{input_ref.offset}, where there is no record"
-            diff = describe_difference("input.offset", input_ref.offset, self._walk.inputs.peek_offset(topic_index))
+            detail = f"it answers {ref.topic}@{ref.offset}, where there is no record"
+            diff = describe_difference("input.offset", ref.offset, self._matcher.inputs.peek_offset(topic_index))
             self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
-        elif fold_input is not None and fold_input.record.timestamp_ms != input_ref.timestamp_ms:
+        elif fold_input is not None and fold_input.record.timestamp_ms != ref.timestamp_ms:
             record_ms = fold_input.record.timestamp_ms
-            detail = f"it answers {input_ref.topic}@{input_ref.offset} at {input_ref.timestamp_ms} ms, and the record has {record_ms} ms"
-            diff = describe_difference("input.timestamp_ms", input_ref.timestamp_ms, record_ms)
+            detail = f"it answers {ref.topic}@{ref.offset} at {ref.timestamp_ms} ms, and the record has {record_ms} ms"
+            diff = describe_difference("input.timestamp_ms", ref.timestamp_ms, record_ms)
             self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
         return fold_input, fold_input is None and status is not InputStatus.ALREADY_CONSUMED
 
     def _report_foreign_input(self, logged: LoggedDecision, decision: Decision) -> None:
-        input_ref = decision.input
-        detail = (
-            f"it answers a record of {input_ref.topic}[{input_ref.partition}], which is not an input of this partition"
-        )
-        if input_ref.topic in self._topics:
-            diff = describe_difference("input.partition", input_ref.partition, self._partition)
+        ref = decision.input
+        detail = f"it answers a record of {ref.topic}[{ref.partition}], which is not an input of this partition"
+        if ref.topic in self._topics:
+            diff = describe_difference("input.partition", ref.partition, self._partition)
         else:
-            diff = describe_difference("input.topic", input_ref.topic, ", ".join(self._topics))
+            diff = describe_difference("input.topic", ref.topic, ", ".join(self._topics))
         self._report(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
+
+    def check_remaining(self, checkpoint_offsets: list[int], at_rest: bool) -> None:
+        """Report the inputs that are left over. In a live log, those after the last checkpoint count as lag instead."""
+        cursors = self._matcher.inputs
+        for topic_index, checkpoint_offset in enumerate(checkpoint_offsets):
+            self.report_undecided(cursors.skip_until(topic_index, None if at_rest else checkpoint_offset))
+            if (lag := cursors.skip_until(topic_index, None)) is not None:
+                self._proof.undecided += lag.record_count
+        self._proof.counts["inputs"] += cursors.consumed_count
 
     def report_undecided(self, skipped: SkippedRecords | None) -> None:
         if skipped is None:
@@ -191,41 +190,32 @@ class InputVerifier:
             self._add_undecided_finding(skipped.topic, offset, "no decision answers it")
         remaining = skipped.record_count - len(skipped.first_offsets)
         if remaining:
-            self._add_undecided_finding(
-                skipped.topic, skipped.last_offset, f"no decision answers the {remaining} records that end here"
-            )
+            detail = f"no decision answers the {remaining} records that end here"
+            self._add_undecided_finding(skipped.topic, skipped.last_offset, detail)
 
     def _add_undecided_finding(self, topic: str, offset: int, detail: str) -> None:
         self._proof.add(Finding(FindingKind.UNDECIDED_INPUT, topic, self._partition, offset, None, detail))
 
 
-# ---- checkpoints ------------------------------------------------------------------------------------------------
-
-
 class CheckpointChecker:
     """Checks the checkpoints of one partition. `last` is the decision that carries the checkpoint."""
 
-    def __init__(self, topic_metadata: TopicFacts, reporter: FindingReporter) -> None:
-        self._topic_metadata = topic_metadata
+    def __init__(self, metadata: TopicFacts, reporter: FindingReporter) -> None:
+        self._metadata = metadata
         self._report = reporter.report_decision
         self._recreated_topics: set[str] = set()
         """Already reported. Otherwise every checkpoint would repeat the finding."""
 
     def check_topics(self, last: LoggedDecision, checkpoint: Checkpoint) -> None:
         """Check that the checkpoint belongs to these topics. Run this first: a mismatch explains later findings."""
-        topic_metadata = self._topic_metadata
-        self._check_equal(
-            last,
-            "the topics had another partition count",
-            "partition_count",
-            checkpoint.partition_count,
-            topic_metadata.partition_count,
-        )
+        metadata = self._metadata
+        detail = "the topics had another partition count"
+        self._check_equal(last, detail, "partition_count", checkpoint.partition_count, metadata.partition_count)
         names = tuple(position.topic for position in checkpoint.inputs)
-        self._check_equal(last, "it is of other inputs", "inputs", names, topic_metadata.input_topics)
-        current_ids = dict(zip(topic_metadata.input_topics, topic_metadata.input_topic_ids, strict=True))
-        current_ids[topic_metadata.decisions_topic] = topic_metadata.decisions_topic_id
-        logged_ids = checkpoint.topic_ids(topic_metadata.decisions_topic)
+        self._check_equal(last, "it is of other inputs", "inputs", names, metadata.input_topics)
+        current_ids = dict(zip(metadata.input_topics, metadata.input_topic_ids, strict=True))
+        current_ids[metadata.decisions_topic] = metadata.decisions_topic_id
+        logged_ids = checkpoint.topic_ids(metadata.decisions_topic)
         for topic, topic_id in logged_ids.items():
             if topic_id != current_ids.get(topic, topic_id) and topic not in self._recreated_topics:
                 self._recreated_topics.add(topic)
@@ -236,20 +226,20 @@ class CheckpointChecker:
         self, last: LoggedDecision, checkpoint: Checkpoint, seq: int, next_offsets: Sequence[int]
     ) -> None:
         self._check_equal(last, "its seq is not that of its decision", "seq", checkpoint.seq, seq)
-        offset_by_topic = dict(zip(self._topic_metadata.input_topics, next_offsets, strict=True))
+        offset_by_topic = dict(zip(self._metadata.input_topics, next_offsets, strict=True))
         for position in checkpoint.inputs:
             offset = offset_by_topic.get(position.topic, position.next_offset)
             detail = "its next offset is not that after its decisions"
             self._check_equal(last, detail, f"{position.topic} next_offset", position.next_offset, offset)
 
+    def get_next_offsets(self, checkpoint: Checkpoint) -> list[int]:
+        offset_by_topic = {position.topic: position.next_offset for position in checkpoint.inputs}
+        return [offset_by_topic.get(topic, 0) for topic in self._metadata.input_topics]
+
     def _check_equal(self, last: LoggedDecision, detail: str, name: str, logged: object, expected: object) -> None:
         if logged != expected:
-            self._report(
-                FindingKind.CHECKPOINT, last.offset, last.decision, detail, *describe_difference(name, logged, expected)
-            )
-
-
-# ---- repairs ----------------------------------------------------------------------------------------------------
+            diff = describe_difference(name, logged, expected)
+            self._report(FindingKind.CHECKPOINT, last.offset, last.decision, detail, *diff)
 
 
 class RepairChecker:
@@ -259,21 +249,21 @@ class RepairChecker:
     """
 
     def __init__(
-        self, partition: int, walk: InputMatcher, input_matcher: InputVerifier, reporter: FindingReporter, proof: Proof
+        self, partition: int, matcher: InputMatcher, verifier: InputVerifier, reporter: FindingReporter, proof: Proof
     ) -> None:
         self._partition = partition
-        self._walk = walk
-        self._input_matcher = input_matcher
+        self._matcher = matcher
+        self._verifier = verifier
         self._report = reporter.report_decision
         self._proof = proof
         self._pending: list[tuple[LoggedDecision, Decision]] = []
         """The current transaction's repairs. Only its checkpoint shows how far they skip."""
 
-    def add(self, logged: LoggedDecision, decision: Decision, expected: Decision, field_names: tuple[str, ...]) -> None:
+    def add(self, logged: LoggedDecision, decision: Decision, expected: Decision) -> None:
         """Compare a REPAIRED decision with the expected one, and queue it. Unhashed fields must be stripped."""
         self._pending.append((logged, decision))
         if decision != expected:
-            diff = find_first_difference(field_names, decision, expected)
+            diff = find_first_difference(_DECISION_FIELDS, decision, expected)
             self._report(FindingKind.REFOLD, logged.offset, decision, "it contains more than a gap", *diff)
 
     def end_transaction(self, next_offsets: list[int]) -> None:
@@ -284,45 +274,196 @@ class RepairChecker:
 
     def _check_skipped_records(self, logged: LoggedDecision, decision: Decision, next_offsets: list[int]) -> None:
         """Check that a repair starts at the next undecided offset, and list the skipped range as unverified."""
-        input_ref = decision.input
-        topic_index = self._walk.find_topic_index(input_ref)
-        inputs = self._walk.inputs
-        if topic_index is None or next_offsets[topic_index] <= input_ref.offset:
-            detail = f"it skips records of {input_ref.topic}[{input_ref.partition}] from offset {input_ref.offset} on, and there are none to skip"
+        ref = decision.input
+        topic_index = self._matcher.find_topic_index(ref)
+        inputs = self._matcher.inputs
+        if topic_index is None or next_offsets[topic_index] <= ref.offset:
+            location = f"{ref.topic}[{ref.partition}]"
+            detail = f"it skips records of {location} from offset {ref.offset} on, and there are none to skip"
             self._report(FindingKind.CHECKPOINT, logged.offset, decision, detail)
             return
         end = next_offsets[topic_index]
-        if input_ref.offset != inputs.next_offsets[topic_index]:
-            detail = f"it skips records from offset {input_ref.offset} on, and {inputs.next_offsets[topic_index]} is the next"
+        if ref.offset != inputs.next_offsets[topic_index]:
+            detail = f"it skips records from offset {ref.offset} on, and {inputs.next_offsets[topic_index]} is the next"
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
-        self._input_matcher.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
+        self._verifier.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
         inputs.skip_deleted(topic_index, end - 1)
         self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
         self._proof.unverified.append(
-            f"{self._partition}: a repair at seq {decision.seq} skipped {input_ref.topic} from offset {input_ref.offset} to {end - 1}: "
-            "these records were deleted before their decision, and their content is unknown"
+            f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
+            f"{end - 1}: these records were deleted before their decision, and their content is unknown"
         )
 
 
-# ---- setup -----------------------------------------------------------------------------------------------------------
+class _ChainChecker:
+    """Recomputes the hash chain. The caller adds each decision and its input to `running`."""
+
+    def __init__(self, log: Archive, reporter: FindingReporter) -> None:
+        self._decoder = OutputDecoder(log.lookup)
+        self._report = reporter.report_decision
+        self.running = RunningChain()
+        self.is_erased = False
+        """Whether the current transaction's payloads were erased, so that its hashes cannot match."""
+        self.erased_count = 0
+
+    def strip_unhashed_fields(self, logged: LoggedDecision, decision: Decision) -> bytes:
+        """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""
+        hashed_bytes = self._decoder.extract_chain_bytes(logged.value, decision)
+        decision.decided_at_ms = 0
+        decision.checkpoint = None
+        return hashed_bytes
+
+    def detect_erasure(self, run: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Set `is_erased`. Require both the marker and a hash mismatch, because a client could forge the marker."""
+        self.is_erased = False
+        if not any(logged.decision is not None and is_marked_erased(logged.decision) for logged in run):
+            return
+        parts = [self._decoder.extract_chain_bytes(logged.value, logged.decision) for logged in run if logged.decision]
+        if self._compute_digest(parts) != checkpoint.chain.decisions:
+            self.is_erased = True
+            self.erased_count += len(run)
+
+    def check_void_run(self, run: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Report void decisions that hash correctly: their checkpoint's link to its predecessor must be corrupt."""
+        parts = [self.strip_unhashed_fields(logged, logged.decision) for logged in run if logged.decision is not None]
+        if self._compute_digest(parts) == checkpoint.chain.decisions:
+            detail = "it names another chain value as its predecessor than the one that it was made from"
+            self._report(FindingKind.CHECKPOINT, run[-1].offset, run[-1].decision, detail)
+
+    def _compute_digest(self, parts: list[bytes]) -> bytes:
+        return sha256(self.running.head.decisions + b"".join(parts)).digest()
+
+    def check(self, transaction: list[LoggedDecision], checkpoint: Checkpoint, has_deleted_inputs: bool) -> None:
+        first = transaction[0]
+        last = transaction[-1]
+        assert first.decision is not None
+        assert last.decision is not None
+        computed = self.running.compute_next_head()
+        detail = f"it breaks in the transaction of seq {first.decision.seq} to {last.decision.seq}"
+        if not self.is_erased and computed.decisions != checkpoint.chain.decisions:
+            diff = describe_difference("chain.decisions", checkpoint.chain.decisions, computed.decisions)
+            self._report(FindingKind.DECISIONS_CHAIN, last.offset, last.decision, detail, *diff)
+        if not self.is_erased and not has_deleted_inputs and computed.inputs != checkpoint.chain.inputs:
+            diff = describe_difference("chain.inputs", checkpoint.chain.inputs, computed.inputs)
+            self._report(FindingKind.INPUTS_CHAIN, last.offset, last.decision, detail, *diff)
+        # Adopt the logged value, so that one break does not fail every later checkpoint.
+        self.running.commit(checkpoint.chain)
 
 
-def create_proof(log: Archive) -> Proof:
-    """Create an empty report, with any missing partitions listed as unverified.
+class _ReplayChecker:
+    """Decides each input again and compares the decisions, skipping calls and ledgers whose history is incomplete."""
 
-    Raises LogError if a file of an export does not match its manifest.
-    """
-    proof = Proof(log.prefix)
-    if isinstance(log, ExportSource):
-        log.check_files()
-    missing_partitions = format_missing_partitions(log)
-    if missing_partitions:
-        proof.partly |= set(FindingKind)
-        proof.unverified.append(
-            f"of the {log.facts.partition_count} partitions of {log.facts.decisions_topic} these are missing: "
-            f"{missing_partitions}"
-        )
-    return proof
+    def __init__(
+        self, log: Archive, chain: _ChainChecker, reporter: FindingReporter, proof: Proof, on_disk: bool
+    ) -> None:
+        self._schemas = log.lookup
+        self._topic_bytes = tuple(topic.encode() for topic in log.facts.input_topics)
+        self._chain = chain
+        self._report = reporter.report_decision
+        self._proof = proof
+        self.state = Partition(Parameters())
+        self._calls = ReplayedCalls(self.state, on_disk)
+        self._diverged: set[str] = set()
+        """Table keys of the calls and ledgers whose replay has diverged. Each is reported only once."""
+        self._unreplayable_ledgers = UnreplayableLedgers()
+        self.unreplayable_calls = UnreplayableCalls(on_disk)
+        self.unknown_schemas: Counter[str] = Counter()
+        """The number of inputs per writer schema that can no longer be resolved."""
+        self.base_seq = 0
+        """The seq before the first verified decision; 0 if the log is complete from its beginning."""
+        self._table_base_seq = 0
+        """The table's records up to this seq are not compared."""
+        self._first_incarnation = self._first_ledger_incarnation = 0
+        """Calls and ledgers with a lower incarnation (the offset of their ToolCall) are not replayed."""
+        self._may_have_ledgers = False
+
+    def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
+        self.base_seq = self._table_base_seq = self.state.seq = checkpoint.seq
+        self._first_incarnation = self._first_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
+        self.state.stream_time_ms = checkpoint.stream_time_ms
+        self.state.parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        self.state.commit()
+
+    def drop_all_ledgers(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
+        """Stop replaying all existing ledgers, since an erased request no longer shows which one it changed."""
+        self._first_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
+        self._table_base_seq = checkpoint.seq
+        if self._may_have_ledgers:
+            for key in [key for key in self._calls if is_ledger_key(key)]:
+                self._calls.drop_ledger(key)
+        self._may_have_ledgers = False
+
+    def is_opened_before_range(self, decision: Decision) -> bool:
+        if not self.base_seq or decision.call_seq < 2 or decision.call_id in self._calls:
+            return False
+        return decision.incarnation is None or decision.incarnation < self._first_incarnation
+
+    def check(
+        self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput | None, is_lost: bool
+    ) -> Event | None:
+        """Hash and replay the decision's input if possible. Returns its event, if available."""
+        if is_lost or self._chain.is_erased:
+            self._mark_unreplayable(decision)
+        if fold_input is None:
+            return None
+        if self._chain.is_erased:
+            return fold_input.event
+        record = fold_input.record
+        topic = self._topic_bytes[fold_input.topic_index]
+        self._chain.running.add_input(topic, record.offset, record.key, record.value)
+        unreadable = fold_input.event is None and decision.reason is not Reason.UNDECODABLE
+        if unreadable and (schema := describe_unknown_schema(record.value, self._schemas)) is not None:
+            self.unknown_schemas[schema] += 1
+            self._mark_unreplayable(decision)
+            return None
+        self._replay_and_compare(logged, decision, fold_input)
+        return fold_input.event
+
+    def _mark_unreplayable(self, decision: Decision) -> None:
+        """Stop replaying the decision's call or ledger, because its input is unavailable."""
+        if decision.call_seq:
+            self.unreplayable_calls.add_missing_input(decision.call_id, self.state.get_record(decision.call_id))
+        elif is_ledger_decision(decision) and not self._unreplayable_ledgers.apply(decision, 0, is_input_missing=True):
+            self._calls.drop_ledger(to_table_key(decision.call_id))
+
+    def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput) -> None:
+        """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
+        key = decision.call_id
+        if not decision.call_seq and is_ledger_decision(decision):
+            key = to_table_key(key)
+            if not self._unreplayable_ledgers.apply(decision, self._first_ledger_incarnation, is_input_missing=False):
+                return
+        elif key in self.unreplayable_calls:
+            return
+        replayed = fold_input.replay(self.state, decision)
+        self._proof.refolded += 1
+        self._may_have_ledgers = True
+        if replayed == decision or key in self._diverged:
+            return
+        self._diverged.add(key)
+        diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
+        detail = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
+        self._report(FindingKind.REFOLD, logged.offset, decision, detail, *diff)
+
+    def end_transaction(self, checkpoint: Checkpoint, parameters: Parameters, newest_input_ms: int) -> tuple[str, ...]:
+        """Commit the replayed state, and return the ids of the calls that expire now."""
+        state = self.state
+        # Decisions that could not be replayed also advance stream time.
+        state.stream_time_ms = max(state.stream_time_ms, min(newest_input_ms, checkpoint.stream_time_ms))
+        changes = state.end_transaction(checkpoint.stream_time_ms, parameters)
+        self._calls.commit(changes)
+        retention_ms = state.parameters.retention_ms
+        unreplayable_ids, expired_ids = self.unreplayable_calls.end_transaction(state.stream_time_ms, retention_ms)
+        for call_id in unreplayable_ids:
+            self._calls.drop_call(call_id)
+        self._diverged.difference_update(changes.expired)
+        return (*changes.expired, *expired_ids)
+
+    def compare_table(self, table: TableChecker, checkpoint: Checkpoint | None) -> None:
+        self._proof.table_calls += table.compare(checkpoint, self._calls, self._has_unknown_state, self._table_base_seq)
+
+    def _has_unknown_state(self, key: str) -> bool:
+        return key in self._diverged or key in self.unreplayable_calls or key in self._unreplayable_ledgers
 
 
 # ---- final checks of a partition -------------------------------------------------------------------------------------
@@ -366,14 +507,13 @@ def check_table_position(
     end: ReplayEnd, table: TableChecker, topic: str, proof: Proof, reporter: FindingReporter
 ) -> None:
     """Report an epoch table that is ahead of or behind the decisions, or that could not be compared."""
+    position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
     if table_seq is None:
         _report_table_without_checkpoint(end, table, topic, proof, reporter)
     elif table_seq > end.seq and end.has_void_tail:
         proof.partly.add(FindingKind.TABLE)
-        proof.unverified.append(
-            f"{topic}[{end.partition}] ends at seq {table_seq}, which no sealed decision has: the next start builds it again"
-        )
+        proof.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
     elif table_seq > end.seq:
         reporter.report_table(None, "it is ahead of the last decision: decisions were lost", "seq", table_seq, end.seq)
     elif not table.compared and end.is_consistent and not 0 < table_seq <= end.base_seq:
@@ -382,9 +522,7 @@ def check_table_position(
         detail = "it is behind the last decision: its newest records were lost"
         reporter.report_table(None, detail, "seq", table_seq, end.seq)
     elif not table.compared and end.is_consistent:
-        proof.unverified.append(
-            f"{topic}[{end.partition}] ends at seq {table_seq}, before the verified part: it was not compared"
-        )
+        proof.unverified.append(f"{position}, before the verified part: it was not compared")
     elif not table.compared:
         proof.partly.add(FindingKind.TABLE)
 
@@ -399,9 +537,8 @@ def _report_table_without_checkpoint(
         proof.unverified.append(f"{topic}[{end.partition}] {reason}: it was not compared")
         proof.partly.add(FindingKind.TABLE)
     elif table.record_count:
-        reporter.report_table(
-            None, "it has calls, but there is no decision: decisions were lost", "calls", table.record_count, 0
-        )
+        detail = "it has calls, but there is no decision: decisions were lost"
+        reporter.report_table(None, detail, "calls", table.record_count, 0)
 
 
 def report_unverified(
@@ -426,15 +563,15 @@ def report_unverified(
     if deleted_inputs:
         proof.partly |= CHECKS_NEEDING_INPUTS
         proof.unverified.append(
-            f"{end.partition}: the inputs of {deleted_inputs} decisions were deleted, so {calls.missing_input_count} calls were not "
-            "folded again; seq, call_seq and the chain over the decisions were checked"
+            f"{end.partition}: the inputs of {deleted_inputs} decisions were deleted, so {calls.missing_input_count} "
+            "calls were not folded again; seq, call_seq and the chain over the decisions were checked"
         )
     if unknown_schemas:
         proof.partly |= CHECKS_NEEDING_INPUTS
         schema_names = ", ".join(list(unknown_schemas)[:_MAX_SCHEMAS_SHOWN])
         proof.unverified.append(
-            f"{end.partition}: the schemas of {unknown_schemas.total()} inputs cannot be found any more ({schema_names}), so "
-            "their calls were not folded again"
+            f"{end.partition}: the schemas of {unknown_schemas.total()} inputs cannot be found any more "
+            f"({schema_names}), so their calls were not folded again"
         )
 
 
@@ -449,7 +586,6 @@ _CHECKS_NEEDING_BODIES: Final = {
     FindingKind.UNDONE_EARLY,
     FindingKind.UNDONE_TWICE,
 }
-_DECISION_FIELDS: Final = tuple(field.name for field in fields(Decision))
 
 ProgressCallback = Callable[[int, int, int], None]
 """Called periodically with (partition, offsets read, total offsets) of `decisions`."""
@@ -474,13 +610,26 @@ def prove(
     was modified, and UsageError for a newer rules version.
     """
     proof = create_proof(archive)
+    partition_ids = archive.partitions if partitions is None else partitions
     try:
-        verify_partitions(
-            proof, archive, archive.partitions if partitions is None else partitions, at_rest, progress, on_disk
-        )
+        verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk)
     except sqlite3.Error as error:
         raise UsageError(f"cannot write a temporary file ({error}): set TMPDIR to a folder with more room") from None
     _check_undos(proof, archive.facts.decisions_topic)
+    return proof
+
+
+def create_proof(log: Archive) -> Proof:
+    """Start a report, with any missing partitions listed as unverified. Raises LogError for a modified export."""
+    proof = Proof(log.prefix)
+    if isinstance(log, ExportSource):
+        log.check_files()
+    if missing := format_missing_partitions(log):
+        proof.partly |= set(FindingKind)
+        count = log.facts.partition_count
+        proof.unverified.append(
+            f"of the {count} partitions of {log.facts.decisions_topic} these are missing: {missing}"
+        )
     return proof
 
 
@@ -508,90 +657,63 @@ def verify_partitions(
     """Verify some partitions and add the result to `proof`. Raises the errors of `prove`."""
     decoders = build_event_decoders(log.lookup)
     for partition in partitions:
-        _PartitionVerifier(log, partition, decoders, proof, at_rest, on_disk).run(progress)
+        _PartitionVerifier(log, partition, decoders, proof, on_disk).run(at_rest, progress)
 
 
 class _PartitionVerifier:
+    """Reads one partition, and passes each transaction and decision to the checkers in the required order."""
+
     def __init__(
-        self,
-        log: Archive,
-        partition: int,
-        decoders: tuple[EventDecoder, ...],
-        proof: Proof,
-        at_rest: bool,
-        on_disk: bool,
+        self, log: Archive, partition: int, decoders: tuple[EventDecoder, ...], proof: Proof, on_disk: bool
     ) -> None:
-        self._at_rest = at_rest
-        self._on_disk = on_disk
         self._log = log
-        self._topic_metadata = log.facts
-        self._partition_id = partition
-        self._topic_bytes = tuple(topic.encode() for topic in log.facts.input_topics)
-        self._decoders = decoders
+        self._partition = partition
         self._proof = proof
+        reporter = self._reporter = FindingReporter(proof, log.facts, partition)
+        self._report = reporter.report_decision
         self._contradictions_before = proof.contradictions
+
         self._counter = DecisionCounter(proof)
-        self._reporter = FindingReporter(proof, self._topic_metadata, partition)
-        self._report = self._reporter.report_decision
-        self._checkpoints = CheckpointChecker(self._topic_metadata, self._reporter)
-        self._partition = Partition(Parameters())
-        self._calls = ReplayedCalls(self._partition, on_disk)
-        self._chain = RunningChain()
-        self._output_decoder = OutputDecoder(log.lookup)
+        self._checkpoints = CheckpointChecker(log.facts, reporter)
+        self._chain = _ChainChecker(log, reporter)
+        self._replay = _ReplayChecker(log, self._chain, reporter, proof, on_disk)
         self._invariants = CallInvariantChecker(on_disk)
         self._snapshots = SnapshotChecker()
         self._undos = UndoCallCollector(partition, proof.undos)
-        self._diverged: set[str] = set()
-        """Table keys of the calls and ledgers whose replay has diverged. Each is reported only once."""
-        self._unreplayable_ledgers = UnreplayableLedgers()
-        self._unreplayable_calls = UnreplayableCalls(on_disk)
-        self._unknown_schemas: Counter[str] = Counter()
-        """The number of inputs per writer schema that can no longer be resolved."""
-        self._checkpoint_offsets = [0] * len(self._topic_metadata.input_topics)
-        self._base_seq = 0
-        """The seq before the first verified decision; 0 if the log is complete from its beginning."""
-        self._first_incarnation = 0
-        """Calls with a lower incarnation (the offset of their ToolCall) opened before the verified range."""
-        self._is_erased = False
-        """Whether the current transaction's payloads were erased."""
-        self._erased_count = 0
-        self._replayed_since_erasure = False
-        self._first_ledger_incarnation = 0
-        """Ledgers with a lower incarnation are not replayed."""
-        self._table_base_seq = 0
-        """The table's records up to this seq are not compared."""
 
-    def run(self, progress: ProgressCallback) -> None:
-        topic = self._topic_metadata.decisions_topic
         # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
         # that whatever one refers to is present in the next.
-        self._table = TableChecker(self._log, self._partition_id, self._reporter.report_table, self._on_disk)
-        bounds = self._log.partition(self._partition_id).bounds(topic)
-        history = self._log.partition(self._partition_id)
-        topics = self._topic_metadata.input_topics
-        self._inputs = InputCursors(history, topics, [history.bounds(input_topic) for input_topic in topics])
-        walk = InputMatcher(
-            self._partition_id, self._topic_metadata, self._inputs, self._decoders, recheck_undecodable=True
-        )
-        self._input_matcher = InputVerifier(self._partition_id, self._topic_metadata, walk, self._reporter, self._proof)
-        self._repairs = RepairChecker(self._partition_id, walk, self._input_matcher, self._reporter, self._proof)
+        self._table = TableChecker(log, partition, reporter.report_table, on_disk)
+        self._bounds = log.partition(partition).bounds(log.facts.decisions_topic)
+        history = log.partition(partition)
+        topics = log.facts.input_topics
+        self._cursors = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
+        matcher = InputMatcher(partition, log.facts, self._cursors, decoders, recheck_undecodable=True)
+        self._inputs = InputVerifier(partition, log.facts, matcher, reporter, proof)
+        self._repairs = RepairChecker(partition, matcher, self._inputs, reporter, proof)
+        self._checkpoint_offsets = [0] * len(topics)
+
+    def run(self, at_rest: bool, progress: ProgressCallback) -> None:
+        bounds = self._bounds
         total_offsets = bounds.high_watermark - bounds.earliest
-        extent = self._log.partitions[self._partition_id]
-        may_start_mid_log = extent.begins_after is None and bounds.earliest > 0
-        if extent.begins_after is not None:
-            self._start_after(extent.begins_after)
+        start = self._log.partitions[self._partition].begins_after
+        may_start_mid_log = start is None and bounds.earliest > 0
+        head = None
+        if start is not None:
+            self._start_after(start)
+            head = SealHead(start.seq, start.chain.decisions)
         count = 0
-        void_tail_length = 0
-        first_missing_seq = None
-        reader = create_decision_reader(self._log, self._partition_id)
-        for run in reader.read_runs(bounds, self._get_initial_head(extent), self._inputs.refresh_end_offsets):
+        has_void_tail = False
+        missing_seq = None
+        reader = create_decision_reader(self._log, self._partition)
+        for run in reader.read_runs(bounds, head, self._cursors.refresh_end_offsets):
             first = run.decisions[0]
             last = run.decisions[-1]
             if (count + len(run.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
-                progress(self._partition_id, last.offset - bounds.earliest, total_offsets)
+                progress(self._partition, last.offset - bounds.earliest, total_offsets)
             count += len(run.decisions)
-            void_tail_length = 0 if run.is_sealed else void_tail_length + len(run.decisions)
-            first_missing_seq = run.cut_off_seq
+            has_void_tail = not run.is_sealed
+            missing_seq = run.cut_off_seq
             if last.decision is None:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
             elif not run.is_sealed:
@@ -600,239 +722,89 @@ class _PartitionVerifier:
                 self._start_at_first_checkpoint(last, last.decision)
                 may_start_mid_log = False
             elif last.decision.checkpoint is not None:
-                self._check_snapshot(run.decisions, last.decision.checkpoint)
-                prior_checkpoint_findings = self._proof.findings_by_kind[FindingKind.CHECKPOINT]
-                self._checkpoints.check_topics(last, last.decision.checkpoint)
-                self._check_transaction(run.decisions, last.decision.checkpoint, prior_checkpoint_findings)
+                self._check_transaction(run.decisions, last.decision.checkpoint)
                 may_start_mid_log = False
-        if first_missing_seq is not None:
-            detail = f"seq {first_missing_seq} is missing, so that nothing after it counts"
-            self._report(FindingKind.SEQ_GAP, None, None, detail, *describe_difference("seq", None, first_missing_seq))
-        for topic_index, checkpoint_offset in enumerate(self._checkpoint_offsets):
-            self._input_matcher.report_undecided(
-                self._inputs.skip_until(topic_index, None if self._at_rest else checkpoint_offset)
-            )
-            lag = self._inputs.skip_until(topic_index, None)
-            if lag is not None:
-                self._proof.undecided += lag.record_count
-        self._proof.counts["inputs"] += self._inputs.consumed_count
-        self._finish(extent, bool(void_tail_length), bounds.earliest)
-        progress(self._partition_id, total_offsets, total_offsets)
-
-    def _check_snapshot(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
-        fault = self._snapshots.check_transaction(transaction, checkpoint)
-        if fault is not None:
-            self._report(FindingKind.SNAPSHOT, transaction[-1].offset, transaction[-1].decision, fault)
-
-    def _get_initial_head(self, extent: Extent) -> SealHead | None:
-        checkpoint = extent.begins_after
-        if checkpoint is None:
-            return None
-        return SealHead(checkpoint.seq, checkpoint.chain.decisions)
-
-    def _record_void_run(self, decisions: list[LoggedDecision]) -> None:
-        """List void decisions. If they hash correctly, their checkpoint's predecessor link is corrupt: report that."""
-        first = decisions[0]
-        last = decisions[-1]
-        assert first.decision is not None
-        assert last.decision is not None
-        checkpoint = last.decision.checkpoint
-        if checkpoint is not None and first.decision.seq == self._partition.seq + 1:
-            hashed_parts = [
-                self._strip_unhashed_fields(logged, logged.decision)
-                for logged in decisions
-                if logged.decision is not None
-            ]
-            if sha256(self._chain.head.decisions + b"".join(hashed_parts)).digest() == checkpoint.chain.decisions:
-                detail = "it names another chain value as its predecessor than the one that it was made from"
-                self._report(FindingKind.CHECKPOINT, last.offset, last.decision, detail)
-        self._proof.note_void(
-            VoidDecisions(
-                self._partition_id, first.offset, last.offset, first.decision.seq, last.decision.seq, len(decisions)
-            )
-        )
+        if missing_seq is not None:
+            detail = f"seq {missing_seq} is missing, so that nothing after it counts"
+            self._report(FindingKind.SEQ_GAP, None, None, detail, *describe_difference("seq", None, missing_seq))
+        self._inputs.check_remaining(self._checkpoint_offsets, at_rest)
+        self._finish(has_void_tail)
+        progress(self._partition, total_offsets, total_offsets)
 
     def _start_at_first_checkpoint(self, last: LoggedDecision, decision: Decision) -> None:
         """Start verifying a truncated log after its first remaining checkpoint."""
         checkpoint = decision.checkpoint
         assert checkpoint is not None
         self._checkpoints.check_topics(last, checkpoint)
-        self._checkpoints.check_position(last, checkpoint, decision.seq, self._get_next_offsets(checkpoint))
+        self._checkpoints.check_position(last, checkpoint, decision.seq, self._checkpoints.get_next_offsets(checkpoint))
         self._start_after(replace(checkpoint, seq=decision.seq))
 
     def _start_after(self, checkpoint: Checkpoint) -> None:
-        """Initialize the replay state from a trusted checkpoint."""
-        next_offsets = self._get_next_offsets(checkpoint)
-        self._base_seq = self._table_base_seq = self._partition.seq = checkpoint.seq
-        self._first_incarnation = self._first_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
-        self._partition.stream_time_ms = self._counter.newest_ms = checkpoint.stream_time_ms
-        self._partition.parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        self._partition.commit()
-        self._chain = RunningChain(checkpoint.chain)
-        self._checkpoint_offsets = next_offsets
-        self._inputs.seek(next_offsets)
+        """Initialize the checkers from a trusted checkpoint."""
+        self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
+        self._replay.start_after(checkpoint, self._checkpoint_offsets)
+        self._counter.newest_ms = checkpoint.stream_time_ms
+        self._chain.running = RunningChain(checkpoint.chain)
+        self._cursors.seek(self._checkpoint_offsets)
 
-    def _get_next_offsets(self, checkpoint: Checkpoint) -> list[int]:
-        offset_by_topic = {position.topic: position.next_offset for position in checkpoint.inputs}
-        return [offset_by_topic.get(topic, 0) for topic in self._topic_metadata.input_topics]
-
-    def _finish(self, extent: Extent, has_void_tail: bool, log_start: int) -> None:
-        is_consistent = self._proof.contradictions == self._contradictions_before
-        end = ReplayEnd(
-            self._partition_id,
-            self._partition.seq,
-            self._chain.head,
-            self._base_seq,
-            has_void_tail,
-            is_consistent,
-            log_start,
-        )
-        if end.seq:
-            self._proof.heads.append(end.head)
-        check_export_head(end, extent, self._report)
-        check_table_position(end, self._table, self._topic_metadata.table_topic, self._proof, self._reporter)
-        report_unverified(
-            self._proof,
-            end,
-            self._topic_metadata.decisions_topic,
-            self._unreplayable_calls,
-            self._input_matcher.deleted_count,
-            self._unknown_schemas,
-        )
-        if self._erased_count:
-            self._proof.partly |= _CHECKS_NEEDING_BODIES
-            self._proof.unverified.append(f"{self._partition_id}: {self._erased_count:,} decisions {NOT_RECOMPUTED}")
-
-    # ---- per-transaction checks --------------------------------------------------------------------------------------
-
-    def _check_transaction(
-        self, transaction: list[LoggedDecision], checkpoint: Checkpoint, prior_checkpoint_findings: int
-    ) -> None:
-        """Check each decision, expire calls as the processor did, then check the checkpoint and the epoch table."""
-        parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        if self._partition.seq == 0:
-            # A checkpoint's parameters apply from the next transaction on, except in the very first one.
-            self._partition.parameters = parameters
-        elif parameters != self._partition.parameters and not self._is_archiver_retention_change(
-            transaction, parameters
-        ):
-            parameter_change = ParametersStated(
-                self._partition_id, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes
-            )
-            self._proof.note_parameters(parameter_change)
-        first = transaction[0].decision
-        last = transaction[-1].decision
+    def _record_void_run(self, run: list[LoggedDecision]) -> None:
+        first = run[0].decision
+        last = run[-1].decision
         assert first is not None
         assert last is not None
-        clock_ms = last.decided_at_ms
-        deleted_before = self._input_matcher.deleted_count
-        self._is_erased = self._is_erased_transaction(transaction, checkpoint)
-        if self._is_erased:
-            self._start_erased_transaction(len(transaction), checkpoint)
+        if last.checkpoint is not None and first.seq == self._replay.state.seq + 1:
+            self._chain.check_void_run(run, last.checkpoint)
+        void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
+        self._proof.note_void(void)
+
+    def _check_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        last = transaction[-1]
+        if (fault := self._snapshots.check_transaction(transaction, checkpoint)) is not None:
+            self._report(FindingKind.SNAPSHOT, last.offset, last.decision, fault)
+        faults_before = self._proof.findings_by_kind[FindingKind.CHECKPOINT]
+        self._checkpoints.check_topics(last, checkpoint)
+        self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
+        self._replay_transaction(transaction, checkpoint)
+        self._checkpoints.check_position(last, checkpoint, self._replay.state.seq, self._cursors.next_offsets)
+        self._proof.counts["transactions"] += 1
+        if self._replay.state.seq == self._table.checkpoint_seq:
+            is_checkpoint_valid = self._proof.findings_by_kind[FindingKind.CHECKPOINT] == faults_before
+            self._replay.compare_table(self._table, checkpoint if is_checkpoint_valid else None)
+
+    def _replay_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Check each decision, expire calls as the processor did, then check the hash chain and the stream time."""
+        replay = self._replay
+        last = transaction[-1]
+        assert last.decision is not None
+        clock_ms = last.decision.decided_at_ms  # read it now, because `_check_decision` clears it
+        parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        if replay.state.seq == 0:
+            # A checkpoint's parameters apply from the next transaction on, except in the very first one.
+            replay.state.parameters = parameters
+        elif _is_configuration_change(transaction, replay.state.parameters, parameters):
+            self._proof.note_parameters(
+                ParametersStated(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
+            )
+        self._chain.detect_erasure(transaction, checkpoint)
+        if self._chain.is_erased:
+            replay.drop_all_ledgers(checkpoint, self._checkpoint_offsets)
+
+        deleted_before = self._inputs.deleted_count
         for logged in transaction:
             self._check_decision(logged)
-        self._repairs.end_transaction(self._get_next_offsets(checkpoint))
-        has_missing_inputs = self._is_erased or self._input_matcher.deleted_count > deleted_before
-        # Decisions that could not be replayed also advance stream time.
+        self._repairs.end_transaction(self._checkpoint_offsets)
+
         newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
-        advanced_ms = min(newest_ms, checkpoint.stream_time_ms)
-        self._partition.stream_time_ms = max(self._partition.stream_time_ms, advanced_ms)
-        table_changes = self._partition.end_transaction(checkpoint.stream_time_ms, parameters)
-        self._calls.commit(table_changes)
-        unreplayable_ids, expired_ids = self._unreplayable_calls.end_transaction(
-            self._partition.stream_time_ms, self._partition.parameters.retention_ms
-        )
-        for call_id in unreplayable_ids:
-            self._calls.drop_call(call_id)
-        self._invariants.evict((*table_changes.expired, *expired_ids))
-        self._diverged.difference_update(table_changes.expired)
+        expired_ids = replay.end_transaction(checkpoint, parameters, newest_ms)
+        self._invariants.evict(expired_ids)
+        self._chain.check(transaction, checkpoint, has_deleted_inputs=self._inputs.deleted_count > deleted_before)
         # Stream time is capped by the processor's clock, but never decreases.
-        stream_time_ms = max(self._partition.stream_time_ms, min(newest_ms, clock_ms))
-        self._check_checkpoint(transaction[-1], first.seq, checkpoint, has_missing_inputs, stream_time_ms)
-        self._checkpoint_offsets = self._get_next_offsets(checkpoint)
-        self._proof.counts["transactions"] += 1
-        if self._partition.seq == self._table.checkpoint_seq:
-            trusted_checkpoint = None
-            if self._proof.findings_by_kind[FindingKind.CHECKPOINT] == prior_checkpoint_findings:
-                trusted_checkpoint = checkpoint
-            self._proof.table_calls += self._table.compare(
-                trusted_checkpoint, self._calls, self._has_unknown_state, self._table_base_seq
-            )
-
-    def _is_archiver_retention_change(self, transaction: list[LoggedDecision], parameters: Parameters) -> bool:
-        """Whether this is `epochfence archive` briefly shortening a log file's retention, or restoring it."""
-        previous = self._partition.parameters
-        return (
-            RETAIN_UNTIL_ARCHIVED_MS in (parameters.retention_ms, previous.retention_ms)
-            and parameters.max_body_bytes == previous.max_body_bytes
-            and all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
-        )
-
-    def _is_erased_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> bool:
-        """Require both the erasure marker and a hash mismatch, because a client could forge the marker."""
-        if not any(logged.decision is not None and is_marked_erased(logged.decision) for logged in transaction):
-            return False
-        hashed_parts = (
-            self._output_decoder.extract_chain_bytes(logged.value, logged.decision)
-            for logged in transaction
-            if logged.decision
-        )
-        return sha256(self._chain.head.decisions + b"".join(hashed_parts)).digest() != checkpoint.chain.decisions
-
-    def _start_erased_transaction(self, decision_count: int, checkpoint: Checkpoint) -> None:
-        """Stop replaying all existing ledgers, since an erased request no longer shows which one it changed."""
-        self._erased_count += decision_count
-        self._first_ledger_incarnation = self._get_next_offsets(checkpoint)[INPUT_TOPICS.index("tool-calls")]
-        self._table_base_seq = checkpoint.seq
-        if self._replayed_since_erasure:
-            for key in [key for key in self._calls if is_ledger_key(key)]:
-                self._calls.drop_ledger(key)
-        self._replayed_since_erasure = False
-
-    def _has_unknown_state(self, call_id: str) -> bool:
-        return call_id in self._diverged or call_id in self._unreplayable_calls or call_id in self._unreplayable_ledgers
-
-    def _check_checkpoint(
-        self,
-        last: LoggedDecision,
-        first_seq: int,
-        checkpoint: Checkpoint,
-        has_missing_inputs: bool,
-        stream_time_ms: int,
-    ) -> None:
-        """Compare the checkpoint's hash chain, stream time and position with the replayed values."""
-        computed = self._chain.compute_next_head()
-        chain_detail = f"it breaks in the transaction of seq {first_seq} to {self._partition.seq}"
-
-        def report_mismatch(kind: FindingKind, detail: str, name: str, logged: object, expected: object) -> None:
-            self._report(kind, last.offset, last.decision, detail, *describe_difference(name, logged, expected))
-
-        if not self._is_erased and computed.decisions != checkpoint.chain.decisions:
-            report_mismatch(
-                FindingKind.DECISIONS_CHAIN,
-                chain_detail,
-                "chain.decisions",
-                checkpoint.chain.decisions,
-                computed.decisions,
-            )
-        if not has_missing_inputs and computed.inputs != checkpoint.chain.inputs:
-            report_mismatch(
-                FindingKind.INPUTS_CHAIN, chain_detail, "chain.inputs", checkpoint.chain.inputs, computed.inputs
-            )
-        # Adopt the logged value, so that one break does not fail every later checkpoint.
-        self._chain.commit(checkpoint.chain)
+        stream_time_ms = max(replay.state.stream_time_ms, min(newest_ms, clock_ms))
         if stream_time_ms != checkpoint.stream_time_ms:
-            report_mismatch(
-                FindingKind.CHECKPOINT,
-                "it states another stream time than its inputs give",
-                "stream_time_ms",
-                checkpoint.stream_time_ms,
-                stream_time_ms,
-            )
-            self._partition.stream_time_ms = checkpoint.stream_time_ms
-        self._checkpoints.check_position(last, checkpoint, self._partition.seq, self._inputs.next_offsets)
-
-    # ---- per-decision checks -----------------------------------------------------------------------------------------
+            detail = "it states another stream time than its inputs give"
+            diff = describe_difference("stream_time_ms", checkpoint.stream_time_ms, stream_time_ms)
+            self._report(FindingKind.CHECKPOINT, last.offset, last.decision, detail, *diff)
+            replay.state.stream_time_ms = checkpoint.stream_time_ms
 
     def _check_decision(self, logged: LoggedDecision) -> None:
         """Run checks 1 to 4 on a decision, and add it to the hash chain."""
@@ -840,109 +812,73 @@ class _PartitionVerifier:
         assert decision is not None
         if decision.rules_version > RULES_VERSION:
             raise UsageError(
-                f"{self._topic_metadata.decisions_topic}[{self._partition_id}]@{logged.offset} was decided under rules_version "
-                f"{decision.rules_version}, and this version knows {RULES_VERSION}: use a newer epochfence to "
-                "verify it"
+                f"{self._log.facts.decisions_topic}[{self._partition}]@{logged.offset} was decided under rules_version "
+                f"{decision.rules_version}, and this version knows {RULES_VERSION}: use a newer epochfence to verify it"
             )
         self._counter.count(decision)
-        expected = self._partition.seq + 1
-        if decision.seq != expected:
-            detail = f"seq {decision.seq} where {expected} should be"
-            self._report(
-                FindingKind.SEQ_GAP,
-                logged.offset,
-                decision,
-                detail,
-                *describe_difference("seq", decision.seq, expected),
-            )
-            self._partition.seq = decision.seq - 1
-        self._chain.add_decision(self._strip_unhashed_fields(logged, decision))
-        opened_before = self._is_opened_before_range(decision)
+        state = self._replay.state
+        if decision.seq != state.seq + 1:
+            detail = f"seq {decision.seq} where {state.seq + 1} should be"
+            diff = describe_difference("seq", decision.seq, state.seq + 1)
+            self._report(FindingKind.SEQ_GAP, logged.offset, decision, detail, *diff)
+            state.seq = decision.seq - 1
+        self._chain.running.add_decision(self._chain.strip_unhashed_fields(logged, decision))
+
+        unreplayable = self._replay.unreplayable_calls
+        opened_before = self._replay.is_opened_before_range(decision)
         if opened_before:
-            self._unreplayable_calls.add_opened_before(decision.call_id)
-        self._unreplayable_calls.drop_if_expired(decision)
+            unreplayable.add_opened_before(decision.call_id)
+        unreplayable.drop_if_expired(decision)
         event = None
         if decision.reason is Reason.REPAIRED:
-            self._partition.rules_version = decision.rules_version
-            self._repairs.add(logged, decision, self._partition.decide_repair(decision.input), _DECISION_FIELDS)
+            state.rules_version = decision.rules_version
+            self._repairs.add(logged, decision, state.decide_repair(decision.input))
         else:
-            event = self._replay_input(logged, decision)
-        if decision.call_seq and decision.call_id in self._unreplayable_calls:
-            self._unreplayable_calls.apply(decision)
-        counter_name = self._invariants.check(
-            decision,
-            event,
-            logged.offset,
-            logged.timestamp_ms,
-            lambda kind, detail: self._report(kind, logged.offset, decision, detail),
-            opened_before,
-        )
+            fold_input, is_lost = self._inputs.find(logged, decision)
+            event = self._replay.check(logged, decision, fold_input, is_lost)
+        if decision.call_seq and decision.call_id in unreplayable:
+            unreplayable.apply(decision)
+
+        def report(kind: FindingKind, violation: str) -> None:
+            self._report(kind, logged.offset, decision, violation)
+
+        is_stale = self._invariants.check(decision, event, logged.offset, logged.timestamp_ms, report, opened_before)
         self._undos.add(decision, event, logged.offset)
-        if counter_name is not None:
-            self._proof.counts[counter_name] += 1
-        self._partition.seq = decision.seq
+        if is_stale:
+            self._proof.counts["late_answers"] += 1
+        state.seq = decision.seq
 
-    def _is_opened_before_range(self, decision: Decision) -> bool:
-        if not self._base_seq or decision.call_seq < 2 or decision.call_id in self._calls:
-            return False
-        return decision.incarnation is None or decision.incarnation < self._first_incarnation
-
-    def _strip_unhashed_fields(self, logged: LoggedDecision, decision: Decision) -> bytes:
-        """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""
-        hashed_bytes = self._output_decoder.extract_chain_bytes(logged.value, decision)
-        decision.decided_at_ms = 0
-        decision.checkpoint = None
-        return hashed_bytes
-
-    def _replay_input(self, logged: LoggedDecision, decision: Decision) -> Event | None:
-        """Find the decision's input, then hash and replay it if possible. Returns its event, if available."""
-        fold_input, is_lost = self._input_matcher.find(logged, decision)
-        if is_lost or self._is_erased:
-            self._mark_unreplayable(decision)
-        if fold_input is None:
-            return None
-        if self._is_erased:
-            return fold_input.event
-        record = fold_input.record
-        self._chain.add_input(self._topic_bytes[fold_input.topic_index], record.offset, record.key, record.value)
-        unreadable = fold_input.event is None and decision.reason is not Reason.UNDECODABLE
-        if unreadable and (schema := describe_unknown_schema(record.value, self._log.lookup)) is not None:
-            self._unknown_schemas[schema] += 1
-            self._mark_unreplayable(decision)
-            return None
-        self._replay_and_compare(logged, decision, fold_input)
-        return fold_input.event
-
-    def _mark_unreplayable(self, decision: Decision) -> None:
-        """Stop replaying the decision's call or ledger, because its input is unavailable."""
-        if decision.call_seq:
-            self._unreplayable_calls.add_missing_input(decision.call_id, self._partition.get_record(decision.call_id))
-        elif is_ledger_decision(decision) and not self._unreplayable_ledgers.apply(decision, 0, is_input_missing=True):
-            self._calls.drop_ledger(to_table_key(decision.call_id))
-
-    def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput) -> None:
-        """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
-        call_id = decision.call_id
-        if not decision.call_seq and is_ledger_decision(decision):
-            call_id = to_table_key(call_id)
-            if not self._unreplayable_ledgers.apply(decision, self._first_ledger_incarnation, is_input_missing=False):
-                return
-        elif call_id in self._unreplayable_calls:
-            return
-        replayed = fold_input.replay(self._partition, decision)
-        self._proof.refolded += 1
-        self._replayed_since_erasure = True
-        if replayed == decision or call_id in self._diverged:
-            return
-        self._diverged.add(call_id)
-        diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
-        self._report(
-            FindingKind.REFOLD,
-            logged.offset,
-            decision,
-            f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}",
-            *diff,
+    def _finish(self, has_void_tail: bool) -> None:
+        proof = self._proof
+        replay = self._replay
+        end = ReplayEnd(
+            partition=self._partition,
+            seq=replay.state.seq,
+            chain=self._chain.running.head,
+            base_seq=replay.base_seq,
+            has_void_tail=has_void_tail,
+            is_consistent=proof.contradictions == self._contradictions_before,
+            log_start=self._bounds.earliest,
         )
+        if end.seq:
+            proof.heads.append(end.head)
+        check_export_head(end, self._log.partitions[self._partition], self._report)
+        check_table_position(end, self._table, self._log.facts.table_topic, proof, self._reporter)
+        topic = self._log.facts.decisions_topic
+        deleted_inputs = self._inputs.deleted_count
+        report_unverified(proof, end, topic, replay.unreplayable_calls, deleted_inputs, replay.unknown_schemas)
+        if self._chain.erased_count:
+            proof.partly |= _CHECKS_NEEDING_BODIES
+            proof.unverified.append(f"{self._partition}: {self._chain.erased_count:,} decisions {NOT_RECOMPUTED}")
+
+
+def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters, new: Parameters) -> bool:
+    """Whether parameters changed, other than by `epochfence archive` shortening or restoring a log file's retention."""
+    if new == old:
+        return False
+    if new.max_body_bytes != old.max_body_bytes or RETAIN_UNTIL_ARCHIVED_MS not in (new.retention_ms, old.retention_ms):
+        return True
+    return not all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
 
 
 # ---- parallel verification -------------------------------------------------------------------------------------------
