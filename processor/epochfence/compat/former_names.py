@@ -41,7 +41,7 @@ FORMER_NAMES = {
         with_its_archive=attach_archive""",
     "audit.outcome_counts": "Overview=CallIndex Wanted=OutcomeFilter",
     "audit.render.messages": """html=escape_html mermaid=escape_mermaid
-        plain=escape_unprintable shortened=truncate SENTENCES=DECISION_TEMPLATES released=format_dispatch
+        plain=printable shortened=truncate SENTENCES=DECISION_TEMPLATES released=format_dispatch
         sentence=explain_decision advice=suggest_commands alarm=format_alert only_flagged=format_manual_undo_advice
         standing_effects=format_outstanding_effects was_not_final=format_non_final_undo_warning""",
     "audit.render.mermaid": """lanes=list_participants mermaid_diagram=render_mermaid

@@ -15,30 +15,24 @@ from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import SuggestedCommand, format_tool_option
 from epochfence.stories.sentences import describe_orphan, short_tool_name
-
-
-def escape_unprintable(text: str) -> str:
-    """Escape control characters, bidirectional marks and line breaks."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
+from epochfence.text.printable import printable
 
 
 def truncate(text: str, max_chars: int) -> str:
     """Escape unprintable characters, then truncate with an ellipsis."""
-    escaped = escape_unprintable(text)
+    escaped = printable(text)
     if len(escaped) <= max_chars:
         return escaped
     return escaped[: max_chars - 1] + "…"
 
 
 def escape_html(text: str) -> str:
-    return escape(escape_unprintable(text), quote=True)
+    return escape(printable(text), quote=True)
 
 
 def escape_mermaid(text: str) -> str:
     """Replace anything that could be Mermaid syntax with a numeric entity."""
-    return "".join(c if c.isalnum() or c in " _.,()-?" else f"#{ord(c)};" for c in escape_unprintable(text))
+    return "".join(c if c.isalnum() or c in " _.,()-?" else f"#{ord(c)};" for c in printable(text))
 
 
 _DOUBLE_COMPENSATION_TEXT = "it is the second OK for one key: an operator has answered too, or the undo ran twice."

@@ -13,10 +13,11 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from epochfence.audit.render.messages import escape_unprintable, format_dispatch, truncate
+from epochfence.audit.render.messages import format_dispatch, truncate
 from epochfence.audit.render.sections import iter_summary_fields
 from epochfence.audit.time_ranges import format_duration, format_timestamp
 from epochfence.stories import State, bodies, causes, commands, sentences
+from epochfence.text.printable import printable
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -66,7 +67,7 @@ def _get_environment() -> Environment:
 
     environment = Environment(
         autoescape=True,
-        finalize=lambda value: escape_unprintable(value) if type(value) is str else value,
+        finalize=lambda value: printable(value) if type(value) is str else value,
         keep_trailing_newline=True,
         loader=PackageLoader("epochfence.audit.render"),
         lstrip_blocks=True,
