@@ -48,6 +48,7 @@ from epochfence.wire.varint import read_length, read_long
 
 _MAX_FETCH_GAP: Final = 2_000
 """On a cluster, records at most this many offsets apart are fetched in one read."""
+_AFTER_LAST_OFFSET: Final = 2**63
 
 
 class Extent(NamedTuple):
@@ -115,12 +116,9 @@ class ClusterSource:
     @property
     def archive_directory(self) -> Path | None:
         """Where `epochfence archive` moved the old records, or None if no decision was archived."""
-        is_truncated = any(
-            self.partition(partition).bounds(self.facts.decisions_topic).earliest for partition in self.partitions
-        )
-        if not is_truncated:
-            return None
-        return fetch_archive_directory(self._admin, self._reader_config, self.facts)
+        topic = self.facts.decisions_topic
+        is_truncated = any(self.partition(partition).bounds(topic).earliest for partition in self.partitions)
+        return fetch_archive_directory(self._admin, self._reader_config, self.facts) if is_truncated else None
 
 
 class FileSource:
@@ -141,11 +139,9 @@ class FileSource:
 
     def _read_extent(self, partition: int) -> Extent:
         checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
-        return Extent(
-            None
-            if checkpoint_hex is None
-            else OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex))
-        )
+        if checkpoint_hex is None:
+            return Extent()
+        return Extent(begins_after=OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex)))
 
     def partition(self, number: int) -> PartitionHistory:
         return FileHistory(number, self._log)
@@ -232,28 +228,20 @@ class GapDetector:
         seq = self._parse_seq(record)
         if seq is None:
             self.last_gap = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
-            self._next_seq = None
         elif self._next_seq is not None and seq != self._next_seq:
-            self.last_gap = MissingDecision(
-                record.offset, f"offset {record.offset} has seq {seq}, where {self._next_seq} should be"
-            )
-        if seq is not None:
-            self._next_seq = seq + 1
+            description = f"offset {record.offset} has seq {seq}, where {self._next_seq} should be"
+            self.last_gap = MissingDecision(record.offset, description)
+        self._next_seq = None if seq is None else seq + 1
 
     def finish(self, first_missing_seq: int | None) -> None:
-        """Check for a gap after the last record, which gets the sentinel offset 2**63.
-
-        `first_missing_seq` is set if a gap has invalidated all later decisions.
-        """
+        """Check for a gap after the last record. `first_missing_seq` is set if one invalidated all later decisions."""
+        last_seq = self._seq_range.last
         if first_missing_seq is not None:
-            self.last_gap = MissingDecision(2**63, f"seq {first_missing_seq} is missing, and nothing after it counts")
-        elif (
-            self._seq_range.last is not None
-            and self._next_seq is not None
-            and self._next_seq != self._seq_range.last + 1
-        ):
-            description = f"the log ends with seq {self._next_seq - 1}, and ended with {self._seq_range.last} when it was exported"
-            self.last_gap = MissingDecision(2**63, description)
+            description = f"seq {first_missing_seq} is missing, and nothing after it counts"
+            self.last_gap = MissingDecision(_AFTER_LAST_OFFSET, description)
+        elif last_seq is not None and self._next_seq is not None and self._next_seq != last_seq + 1:
+            description = f"the log ends with seq {self._next_seq - 1}, and ended with {last_seq} when it was exported"
+            self.last_gap = MissingDecision(_AFTER_LAST_OFFSET, description)
 
     def _parse_seq(self, record: LogRecord) -> int | None:
         """Return the record's seq, or None if it is not a decision or its key differs from its call_id."""
@@ -261,17 +249,13 @@ class GapDetector:
         try:
             if not value.startswith(self._header):
                 decision = self._decoder.decode_decision(value)
-                if decision.call_id.encode() != record.key:
-                    return None
-                return decision.seq
+                return decision.seq if decision.call_id.encode() == record.key else None
             # In the current schema, the value starts with seq and call_id.
             seq, position = read_long(value, FRAME_BYTES)
             length, position = read_length(value, position)
         except (DecodeError, IndexError):
             return None
-        if value[position : position + length] != record.key:
-            return None
-        return seq
+        return seq if value[position : position + length] == record.key else None
 
 
 # ---- reading decisions and inputs ------------------------------------------------------------------------------------
@@ -321,8 +305,8 @@ def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[
         decision = require_decision(logged, topic, partition)
         if previous_seq is not None and decision.seq != previous_seq + 1:
             raise LogError(
-                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, where {previous_seq + 1} should be: the log "
-                "is not whole there. `epochfence audit verify` lists all faults"
+                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, where {previous_seq + 1} should be: "
+                "the log is not whole there. `epochfence audit verify` lists all faults"
             )
         previous_seq = decision.seq
         yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
@@ -333,8 +317,8 @@ def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[
         )
     if None not in (previous_seq, expected_seqs.last) and previous_seq != expected_seqs.last:
         raise LogError(
-            f"{topic}[{partition}] ends with seq {previous_seq}, and ended with seq {expected_seqs.last} when it was exported: it "
-            "is not whole. `epochfence audit verify` lists all faults"
+            f"{topic}[{partition}] ends with seq {previous_seq}, and ended with seq {expected_seqs.last} when it was "
+            "exported: it is not whole. `epochfence audit verify` lists all faults"
         )
 
 
@@ -379,9 +363,7 @@ def _read_input_topic(
 
 
 def format_missing_partitions(log: Archive) -> str:
-    return _format_number_ranges(
-        partition for partition in range(log.facts.partition_count) if partition not in log.partitions
-    )
+    return _format_number_ranges(p for p in range(log.facts.partition_count) if p not in log.partitions)
 
 
 def describe_missing_data(log: Archive, partitions: Iterable[int], within: TimeRange = ALL_TIME) -> list[str]:
@@ -390,16 +372,12 @@ def describe_missing_data(log: Archive, partitions: Iterable[int], within: TimeR
     Raises UsageError for an unknown partition, ClusterError if the cluster is unreachable.
     """
     topic = log.facts.decisions_topic
-    sorted_partitions = sorted(partitions)
-    log_starts = {partition: log.partition(partition).bounds(topic).earliest for partition in sorted_partitions}
-    extents = {partition: log.partitions[partition] for partition in sorted_partitions}
-    missing_partitions = ""
-    if sorted_partitions == sorted(log.partitions):
-        missing_partitions = format_missing_partitions(log)
-    missing_start = _format_number_ranges(
-        p for p in sorted_partitions if extents[p].begins_after is not None or log_starts[p] > 0
-    )
-    missing_end = _format_number_ranges(p for p in sorted_partitions if not extents[p].has_table)
+    ids = sorted(partitions)
+    log_starts = {partition: log.partition(partition).bounds(topic).earliest for partition in ids}
+    extents = {partition: log.partitions[partition] for partition in ids}
+    missing_partitions = format_missing_partitions(log) if ids == sorted(log.partitions) else ""
+    missing_start = _format_number_ranges(p for p in ids if extents[p].begins_after is not None or log_starts[p] > 0)
+    missing_end = _format_number_ranges(p for p in ids if not extents[p].has_table)
     descriptions = []
     if missing_partitions:
         descriptions.append(f"partitions {missing_partitions} are missing")

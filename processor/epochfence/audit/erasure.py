@@ -25,6 +25,7 @@ ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"
 """Message fragment that verification uses for erased records."""
 _ERASED_LEDGER_ID = LEDGER_PREFIX + ERASED
+_NONCE_CHARS = 32
 _get_encoder = cache(DecisionEncoder)
 
 
@@ -36,10 +37,8 @@ def is_marked_erased(decision: Decision) -> bool:
 def _erase_event_id(event_id: str) -> str:
     """Drop the detail from an id of the form `REASON/NONCE DETAIL`. A call's outcome depends on the reason code."""
     reason_code = parse_event_reason(event_id).code
-    if reason_code:
-        # 33 = the slash and the 32 hex digits of the nonce.
-        return f"{event_id[: len(reason_code) + 33]} {ERASED}"
-    return ERASED
+    nonce_end = len(f"{reason_code}/") + _NONCE_CHARS
+    return f"{event_id[:nonce_end]} {ERASED}" if reason_code else ERASED
 
 
 def erase_event(event: Event) -> Event:
@@ -54,19 +53,12 @@ def erase_event(event: Event) -> Event:
 
 def erase_decision(decision: Decision) -> Decision:
     erased_input = replace(decision.input, event_id=_erase_event_id(decision.input.event_id))
-    dispatch = decision.dispatch
     if is_ledger_decision(decision):
         # The payload is a header line with the ledger's state, followed by the entry.
-        header_line = None
-        if decision.payload is not None:
-            header_line = decision.payload.partition(b"\n")[0] + b"\n"
+        header_line = None if decision.payload is None else decision.payload.partition(b"\n")[0] + b"\n"
         return replace(decision, input=erased_input, call_id=_ERASED_LEDGER_ID, payload=header_line)
-    return replace(
-        decision,
-        input=erased_input,
-        payload=None,
-        dispatch=dispatch and replace(dispatch, arguments=None, evidence=None),
-    )
+    dispatch = decision.dispatch and replace(decision.dispatch, arguments=None, evidence=None)
+    return replace(decision, input=erased_input, payload=None, dispatch=dispatch)
 
 
 def mark_erased(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
@@ -98,9 +90,7 @@ class ErasedLogView:
         self.facts = source.facts
         self.lookup = source.lookup
         self.partitions = source.partitions
-        self._bounds_by_partition = {
-            partition: self._find_erasure_bounds(partition, before_ms) for partition in source.partitions
-        }
+        self._bounds_by_partition = {p: self._find_erasure_bounds(p, before_ms) for p in source.partitions}
         self.erases_all = all(bounds.covers_partition for bounds in self._bounds_by_partition.values())
         self.erases_any = any(bounds.offsets for bounds in self._bounds_by_partition.values())
 
@@ -110,9 +100,8 @@ class ErasedLogView:
         topic = self.facts.decisions_topic
         earliest, end = history.bounds(topic)
         offsets = dict[str, int]()
-        for run in create_decision_reader(self._source, partition).read_runs(
-            Bounds(earliest, fetch_offset_for_time(history, topic, before_ms))
-        ):
+        reader = create_decision_reader(self._source, partition)
+        for run in reader.read_runs(Bounds(earliest, fetch_offset_for_time(history, topic, before_ms))):
             last = run.decisions[-1]
             if run.is_sealed and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
                 offsets = {position.topic: position.next_offset for position in last.decision.checkpoint.inputs}

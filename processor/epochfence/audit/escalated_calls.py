@@ -69,14 +69,12 @@ class EscalatedCalls:
 
     def _load_partition(self, partition: int) -> int:
         """Load a partition's escalated calls, and return the offset at which to start tailing."""
-        from_snapshot = (
-            read_snapshot_escalations(self._log, partition) if isinstance(self._log, ClusterSource) else None
-        )
-        if from_snapshot is None:
+        snapshot = read_snapshot_escalations(self._log, partition) if isinstance(self._log, ClusterSource) else None
+        if snapshot is None:
             return self._load_from_table(partition)
-        self._summaries |= {summary.undo_call_id or summary.call_id: summary for summary in from_snapshot.summaries}
-        self._calls_to_reload |= from_snapshot.calls_to_reload
-        return from_snapshot.next_offset
+        self._summaries |= {summary.undo_call_id or summary.call_id: summary for summary in snapshot.summaries}
+        self._calls_to_reload |= snapshot.calls_to_reload
+        return snapshot.next_offset
 
     def _load_from_table(self, partition: int) -> int:
         """Queue the table's escalated calls for loading. Returns the first decision offset that it may not reflect."""
@@ -84,19 +82,15 @@ class EscalatedCalls:
         checkpoint_ms = 0
         for record, call in read_unfinished_calls(log, partition):
             if record.key == CHECKPOINT_KEY:
-                checkpoint_ms = 0
-                if record.value is not None:
-                    checkpoint_ms = record.timestamp_ms
+                checkpoint_ms = 0 if record.value is None else record.timestamp_ms
             elif call is not None and state_of_record(call) is State.NEEDS_A_PERSON:
                 self._calls_to_reload[call.call_id] = call.opened_at_ms
             else:
                 self._calls_to_reload.pop((record.key or b"").decode(errors="replace"), None)
         history = log.partition(partition)
         topic = log.facts.decisions_topic
-        return max(
-            history.bounds(topic).earliest,
-            fetch_offset_for_time(history, topic, max(0, checkpoint_ms - _MAX_TABLE_LAG_MS)),
-        )
+        since_ms = max(0, checkpoint_ms - _MAX_TABLE_LAG_MS)
+        return max(history.bounds(topic).earliest, fetch_offset_for_time(history, topic, since_ms))
 
     def refresh(self, on_ok: Callable[[str], None] = lambda call_id: None) -> None:
         """Apply the new decisions. `on_ok` receives the id of each call whose compensation reported OK."""
@@ -125,31 +119,32 @@ class EscalatedCalls:
         summary = self._summaries.get(decision.call_id)
         if summary is None:
             return False
-        # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
         if summary.undo_call_id is not None:
-            is_still_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)
-            latest_attempt = Story.of(decision.call_id, [decision])
-            if latest_attempt.undo_failed_at_ms is not None:
-                summary = self._summaries[decision.call_id] = replace(
-                    summary, undo_failed_at_ms=latest_attempt.undo_failed_at_ms
-                )
-            # Calls are grouped by their latest error, which must match what `resolve --cause` sees.
-            if latest_attempt.undo_error:
-                updated = replace(
-                    summary, undo_error=latest_attempt.undo_error, undo_failure=latest_attempt.undo_failure
-                )
-                self._summaries[decision.call_id] = updated
+            # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
+            is_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)
+            self._summaries[decision.call_id] = _with_latest_undo_failure(summary, decision)
         elif decision.seq <= summary.seq:
-            # The summary already includes this decision.
-            return True
-        elif is_still_escalated := summary.is_about(decision):
+            return True  # the summary already includes this decision
+        elif summary.is_about(decision):
             # Copy before mutating: another thread may be rendering it.
             summary = self._summaries[decision.call_id] = replace(summary)
             summary.take(decision)
-            is_still_escalated = summary.state is State.NEEDS_A_PERSON
-        if not is_still_escalated:
+            is_escalated = summary.state is State.NEEDS_A_PERSON
+        else:
+            is_escalated = False
+        if not is_escalated:
             del self._summaries[decision.call_id]
-        return is_still_escalated
+        return is_escalated
+
+
+def _with_latest_undo_failure(summary: Story, decision: Decision) -> Story:
+    attempt = Story.of(decision.call_id, [decision])
+    if attempt.undo_failed_at_ms is not None:
+        summary = replace(summary, undo_failed_at_ms=attempt.undo_failed_at_ms)
+    # Calls are grouped by their latest error, which must match what `resolve --cause` sees.
+    if attempt.undo_error:
+        summary = replace(summary, undo_error=attempt.undo_error, undo_failure=attempt.undo_failure)
+    return summary
 
 
 def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
@@ -168,11 +163,9 @@ def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRec
     else:
         records = history.read(topic, *history.bounds(topic))
     for record in (record for record in records if not is_ledger_row(record.key or b"")):
+        is_call = record.value is not None and record.key != CHECKPOINT_KEY
         try:
-            yield (
-                record,
-                None if record.value is None or record.key == CHECKPOINT_KEY else decoder.decode_record(record.value),
-            )
+            yield record, decoder.decode_record(record.value) if is_call else None
         except DecodeError as error:
             raise LogError(
                 f"{topic}[{partition}]@{record.offset} cannot be read ({error}): `epochfence repair` builds it again"
@@ -184,9 +177,7 @@ def find_tools_without_undo(log: Archive, calls: Iterable[tuple[str | None, str,
 
     Each call is given as (tool, call_id, any timestamp within its lifetime).
     """
-    newest_by_tool = {
-        tool: (call_id, timestamp_ms) for tool, call_id, timestamp_ms in sorted(calls, key=lambda call: call[2])
-    }
+    newest_by_tool = {tool: (call_id, time_ms) for tool, call_id, time_ms in sorted(calls, key=lambda call: call[2])}
     samples = dict(list(newest_by_tool.values())[:_MAX_SAMPLED_TOOLS])
     with suppress(EpochfenceError):
         since_ms = max(0, min(samples.values(), default=0) - MAX_CLOCK_SKEW_MS)

@@ -63,18 +63,15 @@ def export(
     """
     requested = requested or RequestedRange()
     if requested.partition is not None and requested.partition not in log.partitions:
-        raise UsageError(
-            f"there is no partition {requested.partition}: there are {', '.join(map(str, log.partitions))}"
-        )
+        available = ", ".join(map(str, log.partitions))
+        raise UsageError(f"there is no partition {requested.partition}: there are {available}")
     TimeRange(requested.since_ms, requested.until_ms).checked()
     partition_ids = list(log.partitions) if requested.partition is None else [requested.partition]
     lookup = _RecordingSchemaLookup(log.lookup, on_unknown_schema)
     try:
         _create_empty_directory(directory)
         writer = _ExportFileWriter(directory, lookup, progress)
-        partition_exports = [
-            _PartitionExport(log, partition_id, requested, writer).run() for partition_id in partition_ids
-        ]
+        partition_exports = [_PartitionExport(log, partition, requested, writer).run() for partition in partition_ids]
         history = log.partition(0)
         topic = topic_name(log.prefix, SCHEMAS)
         writer.write(SCHEMAS, 0, history.bounds(topic), history.read(topic, *history.bounds(topic)))
@@ -96,10 +93,8 @@ def export(
 
 
 def _get_topic_ids(topic_metadata: TopicFacts) -> dict[str, str]:
-    return {
-        **dict(zip(INPUT_TOPICS, topic_metadata.input_topic_ids, strict=True)),
-        DECISIONS: topic_metadata.decisions_topic_id,
-    }
+    input_ids = dict(zip(INPUT_TOPICS, topic_metadata.input_topic_ids, strict=True))
+    return {**input_ids, DECISIONS: topic_metadata.decisions_topic_id}
 
 
 def _create_empty_directory(directory: Path) -> None:
@@ -185,32 +180,25 @@ class _PartitionExport:
 
     @property
     def manifest_entry(self) -> ExportedPartition:
-        begins_after = None
-        if self._start_checkpoint is not None:
-            begins_after = to_manifest_checkpoint(self._start_checkpoint)
+        begins_after = None if self._start_checkpoint is None else to_manifest_checkpoint(self._start_checkpoint)
         ends_at = None
         if self._end_checkpoint is not None and is_valid_checkpoint(self._end_checkpoint, self._topic_metadata):
             ends_at = to_manifest_head(self._end_checkpoint)
         return ExportedPartition(
-            number=self._partition,
-            begins_after=begins_after,
-            ends_at=ends_at,
-            table_seq=self._table_seq,
+            number=self._partition, begins_after=begins_after, ends_at=ends_at, table_seq=self._table_seq
         )
 
     def run(self) -> "_PartitionExport":
         is_open_ended = self._requested.until_ms is None and self._requested.to_offset is None
-        table_bounds = self._history.bounds(self._topic_metadata.table_topic)
+        table_topic = self._topic_metadata.table_topic
+        table_bounds = self._history.bounds(table_topic)
         if is_open_ended:
             self._writer.write(EPOCH_TABLE, self._partition, table_bounds, self._read_table(table_bounds))
         bounds = self._resolve_decision_bounds()
         self._writer.write(DECISIONS, self._partition, bounds, self._read_decisions(bounds))
         if self._table_seq is not None and self._end_checkpoint is not None:
-            table_end_offset = table_bounds.high_watermark
             last_seq = self._end_checkpoint.seq
-            if is_table_truncated(
-                self._history, self._topic_metadata.table_topic, table_end_offset, self._table_seq, last_seq
-            ):
+            if is_table_truncated(self._history, table_topic, table_bounds.high_watermark, self._table_seq, last_seq):
                 # Store the seq that the table should have, so that verifying the export reports the loss.
                 self._table_seq = last_seq
         for topic_index, (topic, name) in enumerate(zip(self._topic_metadata.input_topics, INPUT_TOPICS, strict=True)):
@@ -243,22 +231,22 @@ class _PartitionExport:
         if preceding is None:
             self._start_checkpoint = self._end_checkpoint = self._log.partitions[self._partition].begins_after
             return Bounds(earliest, max(start, stop))
-        if not is_valid_checkpoint(preceding[1], self._topic_metadata):
+        offset, checkpoint = preceding
+        if not is_valid_checkpoint(checkpoint, self._topic_metadata):
             raise LogError(
-                f"{topic}[{self._partition}]@{preceding[0]}: the checkpoint before the range is damaged, so the beginning of "
+                f"{topic}[{self._partition}]@{offset}: the checkpoint before the range is damaged, so the beginning of "
                 "the range is unknown. Export the whole partition. `epochfence audit verify` shows more"
             )
-        self._start_checkpoint = self._end_checkpoint = preceding[1]
-        return Bounds(preceding[0] + 1, max(start, stop))
+        self._start_checkpoint = self._end_checkpoint = checkpoint
+        return Bounds(offset + 1, max(start, stop))
 
     def _find_checkpoint_before(self, earliest: int, end_offset: int) -> tuple[int, Checkpoint] | None:
         """Return (offset, checkpoint) for the last valid checkpoint before `end_offset`. Scans a growing window."""
         lookback = _INITIAL_LOOKBACK_OFFSETS
         while end_offset > earliest:
             newest = None
-            for run in create_decision_reader(self._log, self._partition).read_runs(
-                Bounds(max(earliest, end_offset - lookback), end_offset)
-            ):
+            reader = create_decision_reader(self._log, self._partition)
+            for run in reader.read_runs(Bounds(max(earliest, end_offset - lookback), end_offset)):
                 last = run.decisions[-1]
                 if run.is_sealed and last.decision is not None and last.decision.checkpoint:
                     newest = (last.offset, last.decision.checkpoint)
@@ -272,28 +260,21 @@ class _PartitionExport:
         head = None
         if self._start_checkpoint is not None:
             head = SealHead(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
-        for logged, seals_a_run in create_decision_reader(self._log, self._partition).read_complete_transactions(
-            bounds, head
-        ):
+        reader = create_decision_reader(self._log, self._partition)
+        for logged, ends_transaction in reader.read_complete_transactions(bounds, head):
             if logged.decision is not None:
                 self.rules_version = max(self.rules_version, logged.decision.rules_version)
-                if seals_a_run:
+                if ends_transaction:
                     self._end_checkpoint = logged.decision.checkpoint
             yield logged.record
 
     def _fetch_input_bounds(self, topic_index: int, topic: str, is_open_ended: bool) -> Bounds:
         """Return the input offsets that the exported decisions cover, plus any undecided ones if `is_open_ended`."""
-        earliest, end = self._history.bounds(topic)
-        first = (
-            earliest
-            if self._start_checkpoint is None
-            else max(earliest, self._start_checkpoint.inputs[topic_index].next_offset)
-        )
+        first, end = self._history.bounds(topic)
+        if self._start_checkpoint is not None:
+            first = max(first, self._start_checkpoint.inputs[topic_index].next_offset)
         first = min(first, end)
-        if not is_open_ended:
-            end = (
-                first
-                if self._end_checkpoint is None
-                else max(first, min(end, self._end_checkpoint.inputs[topic_index].next_offset))
-            )
-        return Bounds(first, end)
+        if is_open_ended:
+            return Bounds(first, end)
+        decided_end = first if self._end_checkpoint is None else self._end_checkpoint.inputs[topic_index].next_offset
+        return Bounds(first, max(first, min(end, decided_end)))

@@ -118,9 +118,9 @@ class ContainerReader:
                 metadata = self._parse_header(file.read(_READ_AHEAD_BYTES))
                 schema = json.loads(metadata[b"avro.schema"])
             except (DecodeError, ValueError, KeyError, IndexError, RecursionError) as error:
-                raise self._format_error(f"its header cannot be read ({type(error).__name__})") from None
+                raise self._build_error(f"its header cannot be read ({type(error).__name__})") from None
         if metadata.get(b"avro.codec", b"null") != CODEC.encode():
-            raise self._format_error(f"its codec is not {CODEC}")
+            raise self._build_error(f"its codec is not {CODEC}")
         self.schema: Any = schema
 
     def _parse_header(self, data: bytes) -> dict[bytes, bytes]:
@@ -150,13 +150,11 @@ class ContainerReader:
                     count, cursor = read_long(header, 0)
                     length, cursor = read_long(header, cursor)
                 except (DecodeError, IndexError):
-                    raise self._format_error(f"its block at byte {position} cannot be read") from None
+                    raise self._build_error(f"its block at byte {position} cannot be read") from None
                 file.seek(position + cursor)
-                compressed = b""
-                if 0 <= length <= _MAX_BLOCK_BYTES:
-                    compressed = file.read(length)
+                compressed = file.read(length) if 0 <= length <= _MAX_BLOCK_BYTES else b""
                 if count < 0 or len(compressed) != length or file.read(_SYNC_BYTES) != self._sync_marker:
-                    raise self._format_error(f"its block at byte {position} is cut off, or is followed by other bytes")
+                    raise self._build_error(f"its block at byte {position} is cut off, or is followed by other bytes")
                 yield AvroBlock(position, count, self._decompress(compressed, position))
                 position = file.tell()
 
@@ -165,14 +163,14 @@ class ContainerReader:
         try:
             data = decompressor.decompress(compressed, _MAX_BLOCK_BYTES)
         except zlib.error as error:
-            raise self._format_error(f"its block at byte {position} cannot be unpacked: {error}") from None
+            raise self._build_error(f"its block at byte {position} cannot be unpacked: {error}") from None
         if not decompressor.eof:
-            raise self._format_error(
+            raise self._build_error(
                 f"its block at byte {position} is not whole, or larger than {_MAX_BLOCK_BYTES} bytes"
             )
         return data
 
-    def _format_error(self, reason: str) -> LogError:
+    def _build_error(self, reason: str) -> LogError:
         return LogError(f"{self._path}: {reason}")
 
 
@@ -223,30 +221,28 @@ def build_record_schema(topic: str) -> dict[str, Any]:
     }
 
 
+class _ValueSchema(NamedTuple):
+    union_branch: bytes
+    name: str
+    header: bytes
+    decoder: ValueDecoder
+
+
 class RecordEncoder:
     """Encodes the records of one topic."""
 
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._is_input = topic in EVENT_SCHEMAS
         self._schemas = [
-            (write_long(branch), schema, get_frame(schema), ValueDecoder(schema, lookup))
+            _ValueSchema(write_long(branch), schema, get_frame(schema), ValueDecoder(schema, lookup))
             for branch, schema in enumerate(VALUE_SCHEMAS[topic], 1)
         ]
 
     def __call__(self, record: LogRecord) -> bytes:
         """Encode a record as a datum. Raises ClusterError if its writer schema cannot be fetched."""
         raw, branch, body = self._encode_value(record)
-        return b"".join(
-            (
-                write_long(record.offset),
-                write_long(record.timestamp_ms),
-                _encode_nullable(record.key),
-                _encode_nullable(raw),
-                write_long(len(body)),
-                branch,
-                body,
-            )
-        )
+        metadata = write_long(record.offset) + write_long(record.timestamp_ms) + _encode_nullable(record.key)
+        return b"".join((metadata, _encode_nullable(raw), write_long(len(body)), branch, body))
 
     def _encode_value(self, record: LogRecord) -> tuple[bytes | None, bytes, bytes]:
         """Return the `raw` field, and the union branch and Avro body of the `value` field."""
@@ -254,9 +250,8 @@ class RecordEncoder:
         if value is None or (self._is_input and is_oversize(record.key, value)):
             return value, _NULL_BRANCH, b""
         # Use the first schema that decodes the value, starting with the one whose header matches.
-        for branch, schema, header, decoder in sorted(
-            self._schemas, key=lambda candidate: not value.startswith(candidate[2])
-        ):
+        candidates = sorted(self._schemas, key=lambda candidate: not value.startswith(candidate.header))
+        for branch, schema, header, decoder in candidates:
             try:
                 body = encode_body(schema, decoder.decode(value))
             except DecodeError:
@@ -267,9 +262,7 @@ class RecordEncoder:
 
 
 def _encode_nullable(data: bytes | None) -> bytes:
-    if data is None:
-        return _NULL_BRANCH
-    return _BYTES_BRANCH + write_long(len(data)) + data
+    return _NULL_BRANCH if data is None else _BYTES_BRANCH + write_long(len(data)) + data
 
 
 class RecordDecoder:

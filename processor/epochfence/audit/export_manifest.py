@@ -39,7 +39,7 @@ class _ManifestPart(BaseModel):
 
 
 class RequestedRange(_ManifestPart):
-    """The requested range in the broker's time of the decisions. None is open."""
+    """The requested decisions, by broker timestamp or offset. None means unbounded."""
 
     partition: int | None = None
     since_ms: int | None = None
@@ -49,7 +49,7 @@ class RequestedRange(_ManifestPart):
 
 
 class ExportedFile(_ManifestPart):
-    """One file. Not every offset in its range has a record, as in the topic."""
+    """The file of one topic-partition. As in the topic, its offsets may have gaps."""
 
     topic: str = _Topic
     partition: int = Field(ge=0)
@@ -68,7 +68,7 @@ class ExportedFile(_ManifestPart):
 
 
 class ManifestHead(_ManifestPart):
-    """The chain at a decision, in hex. Keep it also in another place."""
+    """The hash chain's value at a decision, in hex. Store a copy elsewhere to detect a rewritten export."""
 
     seq: int = Field(ge=0)
     decisions: str = _Sha256
@@ -76,7 +76,7 @@ class ManifestHead(_ManifestPart):
 
 
 class StatedCheckpoint(_ManifestPart):
-    """A checkpoint (docs/protocol.md, *Checkpoint*). Offsets are of the inputs, in their order."""
+    """A checkpoint (docs/protocol.md, *Checkpoint*). `next_offsets` are in the order of INPUT_TOPICS."""
 
     head: ManifestHead
     next_offsets: list[int] = Field(min_length=len(INPUT_TOPICS), max_length=len(INPUT_TOPICS))
@@ -102,7 +102,7 @@ class ExportedPartition(_ManifestPart):
 
 
 class Manifest(_ManifestPart):
-    """The whole manifest."""
+    """The contents of manifest.json. `asked` is the range that the user requested."""
 
     format: Literal["epochfence-export"] = FORMAT
     format_version: int = FORMAT_VERSION
@@ -132,9 +132,7 @@ class Manifest(_ManifestPart):
 
     def extent(self, partition: ExportedPartition) -> Extent:
         """Return the part of the partition's history that the export covers."""
-        begins_after = None
-        if partition.begins_after is not None:
-            begins_after = self._to_checkpoint(partition.begins_after)
+        begins_after = None if partition.begins_after is None else self._to_checkpoint(partition.begins_after)
         ends_at = None
         if partition.ends_at is not None:
             head = partition.ends_at
@@ -143,14 +141,12 @@ class Manifest(_ManifestPart):
         return Extent(begins_after, ends_at, has_table, partition.table_seq or 0)
 
     def _to_checkpoint(self, stored: StatedCheckpoint) -> Checkpoint:
-        topic_metadata = self.facts()
+        metadata = self.facts()
         head = stored.head
         return Checkpoint(
             seq=head.seq,
-            inputs=tuple(
-                map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, stored.next_offsets)
-            ),
-            decisions_topic_id=topic_metadata.decisions_topic_id,
+            inputs=tuple(map(InputPosition, metadata.input_topics, metadata.input_topic_ids, stored.next_offsets)),
+            decisions_topic_id=metadata.decisions_topic_id,
             partition_count=self.partition_count,
             stream_time_ms=stored.stream_time_ms,
             retention_ms=stored.retention_ms,
@@ -204,8 +200,8 @@ def read_manifest(directory: Path) -> Manifest:
         text = decode_text(path.read_bytes())
     except FileNotFoundError:
         raise UsageError(
-            f"{directory} has no {MANIFEST_FILE_NAME}: it is no export, or one that was not finished. `epochfence audit export` "
-            "writes the manifest last"
+            f"{directory} has no {MANIFEST_FILE_NAME}: it is no export, or one that was not finished. "
+            "`epochfence audit export` writes the manifest last"
         ) from None
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
@@ -231,11 +227,8 @@ def _parse_format_version(path: Path, text: str) -> Any:
         document = json.loads(text)
     except (ValueError, RecursionError):
         raise UsageError(f"{path} is no JSON") from None
-    if (
-        not isinstance(document, dict)
-        or document.get("format") != FORMAT
-        or not isinstance(document.get("format_version"), int)
-    ):
+    is_manifest = isinstance(document, dict) and document.get("format") == FORMAT
+    if not is_manifest or not isinstance(document.get("format_version"), int):
         raise UsageError(f"{path} is not the manifest of an export")
     return document["format_version"]
 
@@ -252,10 +245,9 @@ def _validate_manifest(path: Path, manifest: Manifest) -> None:
         raise UsageError(f"{path} is damaged: it names no partition")
     topic_partitions = [(file.topic, file.partition) for file in manifest.files]
     # The epoch table is optional: exports with an upper bound omit it.
-    required = {(topic, partition_id) for topic in (*INPUT_TOPICS, DECISIONS) for partition_id in partition_ids} | {
-        (SCHEMAS, 0)
-    }
-    allowed = required | {(EPOCH_TABLE, partition_id) for partition_id in partition_ids}
+    required = {(topic, partition) for topic in (*INPUT_TOPICS, DECISIONS) for partition in partition_ids}
+    required.add((SCHEMAS, 0))
+    allowed = required | {(EPOCH_TABLE, partition) for partition in partition_ids}
     topics_with_ids = set(CALL_TOPICS) - {EPOCH_TABLE}
     if (
         len(set(partition_ids)) != len(partition_ids)

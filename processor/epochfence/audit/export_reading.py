@@ -85,15 +85,11 @@ class _ExportHistory:
 
     def bounds(self, topic: str) -> Bounds:
         file = self._get_reader(topic)
-        if file is None:
-            return _EMPTY_BOUNDS
-        return file.bounds
+        return _EMPTY_BOUNDS if file is None else file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         file = self._get_reader(topic)
-        if file is None:
-            return iter(())
-        return file.read(start, end)
+        return iter(()) if file is None else file.read(start, end)
 
 
 class _ExportFileReader:
@@ -133,21 +129,19 @@ class _ExportFileReader:
         count = 0
         try:
             for block in container.read_blocks(position):
-                is_first_in_block = True
-                for record in decoder.decode_block(block):
-                    if is_first_in_block:
+                for index, record in enumerate(decoder.decode_block(block)):
+                    if index == 0:
                         self._index_block(record.offset, block.position)
-                        is_first_in_block = False
                     if not max(previous_offset + 1, self.bounds.earliest) <= record.offset < self.bounds.high_watermark:
                         raise LogError(
                             f"{self._path}: offset {record.offset} is out of order, or not in the range that the "
                             "manifest states"
                         )
                     previous_offset = record.offset
-                    if previous_offset >= end:
+                    if record.offset >= end:
                         return
                     count += 1
-                    if previous_offset >= start:
+                    if record.offset >= start:
                         yield record
         except DecodeError as error:
             raise LogError(f"{self._path}: {error}") from None
@@ -204,9 +198,7 @@ class _ExportedSchemas:
 
 
 def format_segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
-    suffix = ""
-    if erased_before_ms is not None:
-        suffix = f"-erased-before-{erased_before_ms:013}"
+    suffix = "" if erased_before_ms is None else f"-erased-before-{erased_before_ms:013}"
     return f"{number:0{_SEGMENT_DIGITS}}{WITHOUT_BODIES_SUFFIX if is_all_erased else suffix}"
 
 
@@ -349,10 +341,8 @@ class _JoinedHistory(Generic[LiveHistoryT]):
         if topic not in (self._topic_metadata.decisions_topic, *self._topic_metadata.input_topics):
             return live_bounds
         archived_bounds = self._archive.bounds(topic)
-        has_retention_gap = (
-            topic != self._topic_metadata.decisions_topic and archived_bounds.high_watermark < live_bounds.earliest
-        )
-        if has_retention_gap:
+        has_gap = archived_bounds.high_watermark < live_bounds.earliest
+        if has_gap and topic != self._topic_metadata.decisions_topic:
             return live_bounds
         return live_bounds._replace(earliest=min(live_bounds.earliest, archived_bounds.earliest))
 
@@ -382,9 +372,7 @@ class _JoinedHistory(Generic[LiveHistoryT]):
         if earliest == live_bounds.earliest or live_offset > live_bounds.earliest:
             return live_offset
         archived_offset = self._archive.find_offset_by_time(topic, timestamp_ms)
-        if archived_offset < live_bounds.earliest:
-            return max(earliest, archived_offset)
-        return live_offset
+        return max(earliest, archived_offset) if archived_offset < live_bounds.earliest else live_offset
 
 
 class _JoinedKafkaHistory(_JoinedHistory[KafkaHistory]):
@@ -431,9 +419,7 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
 
 def attach_archive(source_log: Archive) -> Archive:
     """Join a log with its archived records, if any. If their directory is missing, warn and return the log alone."""
-    path = None
-    if isinstance(source_log, FileSource | ClusterSource):
-        path = source_log.archive_directory
+    path = source_log.archive_directory if isinstance(source_log, FileSource | ClusterSource) else None
     if path is None:
         return source_log
     if not list_segments(path):
@@ -471,6 +457,4 @@ def open_export(directory: Path | str) -> Archive:
     """
     directory = Path(directory)
     is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)
-    if is_archive:
-        return SegmentedArchive(directory)
-    return ExportSource(directory)
+    return SegmentedArchive(directory) if is_archive else ExportSource(directory)

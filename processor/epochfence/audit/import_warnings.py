@@ -29,7 +29,8 @@ def find_kafka_import_blocker(export: Archive, manifest: Manifest) -> str | None
         if file.records != file.next_offset:
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
             if next((record.offset for record in records), file.next_offset) == 1:
-                return f"{_format_topic_partition(file)} begins with the marker of an empty transaction, which a producer cannot repeat"
+                name = _format_topic_partition(file)
+                return f"{name} begins with the marker of an empty transaction, which a producer cannot repeat"
     return None
 
 
@@ -41,10 +42,10 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
         yield f"This export is no backup, and cannot be imported: {'; '.join(missing)}."
         return
     if unknown_schemas:
+        examples = ", ".join(sorted(unknown_schemas)[:_MAX_EXAMPLES])
         yield (
-            f"The schemas of some events were not found ({', '.join(sorted(unknown_schemas)[:_MAX_EXAMPLES])}). Unless the "
-            "processor has rejected these events, this export cannot be imported: set schema_registry_url as for the "
-            "processor, and export again."
+            f"The schemas of some events were not found ({examples}). Unless the processor has rejected these events, "
+            "this export cannot be imported: set schema_registry_url as for the processor, and export again."
         )
         return
     blocker = find_kafka_import_blocker(export, manifest)
@@ -59,8 +60,8 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
 
 def _describe_missing_records(manifest: Manifest) -> Iterator[str]:
     truncated = [_format_topic_partition(file) for file in _get_input_files(manifest) if file.first_offset > 0]
-    if truncated:
-        yield f"the oldest events are deleted, as in {', '.join(truncated[:_MAX_EXAMPLES])}. A retention on the topics does that"
+    if examples := ", ".join(truncated[:_MAX_EXAMPLES]):
+        yield f"the oldest events are deleted, as in {examples}. A retention on the topics does that"
     if any(partition.ends_at is not None and partition.table_seq is None for partition in manifest.partitions):
         yield "epoch-table has no checkpoint yet. Export again when the processor has written it"
 

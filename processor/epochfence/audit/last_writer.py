@@ -170,22 +170,18 @@ class _PartitionSimulation:
 
     def _record_ghost_write(self, decided: Decided) -> None:
         decision = decided.decision
-        input_ref = decided.decision.input
         if decision.verdict is Verdict.REJECT:
             self._result.rejected += 1
         else:
             self._result.accepted += 1
-        call = self._differing_calls.get(decision.call_id)
-        if call is None:
-            call = self._differing_calls[decision.call_id] = LastWriterCall(
-                self._partition, decision.call_id, decision.seq
-            )
+        if decision.call_id not in self._differing_calls:
+            self._differing_calls[decision.call_id] = LastWriterCall(self._partition, decision.call_id, decision.seq)
+        call = self._differing_calls[decision.call_id]
         call.count += 1
         if len(call.ghosts) < MAX_GHOSTS_PER_CALL:
-            position = Position(input_ref.topic, input_ref.partition, input_ref.offset)
-            call.ghosts.append(
-                GhostWrite(decision.seq, position, decided.timestamp_ms, decision.verdict, decision.reason)
-            )
+            position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
+            ghost = GhostWrite(decision.seq, position, decided.timestamp_ms, decision.verdict, decision.reason)
+            call.ghosts.append(ghost)
 
     def _compare_final_states(self) -> None:
         for call_id, (seq, state) in self._committed.items():

@@ -28,7 +28,7 @@ _MAX_UNHASHED_ID_CHARS = 60
 """Up to this length, the id of a call's undo is simply UNDO_PREFIX + call_id, so it need not be stored."""
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
 # Tables: `done` has a compact row per plain success (most calls), `running` the calls in flight, `others` all remaining
-# calls with their pickled view, and `marked` the matches of a text search.
+# calls with their pickled view, and `matches` the results of a text search.
 # Views: `undos` assigns each undo call to the last success with that id that started before it. `calls` merges the two,
 # like `CallView.with_undo`. An undo call gets its own row only if its success is outside the range.
 _SCHEMA = f"""
@@ -36,20 +36,20 @@ PRAGMA journal_mode = OFF;
 CREATE TABLE done (call_id, tool, at_ms, undo_id);
 CREATE TABLE others ({_COLUMNS}, is_undo, undo_id, view, PRIMARY KEY (call_id, incarnation));
 CREATE TABLE running (call_id, tool, at_ms);
-CREATE TABLE marked (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;
+CREATE TABLE matches (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;
 CREATE VIEW successes (call_id, tool, state, reason, finished, at_ms, undo_id) AS
     SELECT call_id, tool, '{State.DONE}', '', 0, at_ms, ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
     UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;
 CREATE VIEW undos AS
     SELECT undo.call_id, undo.incarnation, undo.state, undo.reason,
-        ifnull(max(CASE WHEN own.at_ms <= undo.at_ms THEN own.at_ms END), min(own.at_ms)) AS success_ms
-    FROM successes AS own CROSS JOIN others AS undo
-    WHERE undo.call_id = own.undo_id AND own.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;
+        ifnull(max(CASE WHEN success.at_ms <= undo.at_ms THEN success.at_ms END), min(success.at_ms)) AS success_ms
+    FROM successes AS success CROSS JOIN others AS undo
+    WHERE undo.call_id = success.undo_id AND success.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;
 CREATE VIEW calls ({_COLUMNS}) AS
-    SELECT own.call_id, 0, own.tool, ifnull(undo.state, own.state), ifnull(undo.reason, own.reason), 0, own.finished,
-        own.at_ms
-    FROM successes AS own LEFT JOIN undos AS undo
-        ON undo.call_id = own.undo_id AND undo.success_ms = own.at_ms AND undo.state != '{State.FAILED}'
+    SELECT success.call_id, 0, success.tool, ifnull(undo.state, success.state), ifnull(undo.reason, success.reason), 0,
+        success.finished, success.at_ms
+    FROM successes AS success LEFT JOIN undos AS undo
+        ON undo.call_id = success.undo_id AND undo.success_ms = success.at_ms AND undo.state != '{State.FAILED}'
     UNION ALL SELECT call_id, 0, tool, '{State.RUNNING}', '', 1, 0, at_ms FROM running
     UNION ALL SELECT {_COLUMNS} FROM others WHERE undo_id IS NULL
         AND (NOT is_undo OR (call_id, incarnation) IN (
@@ -98,7 +98,7 @@ class CallIndex:
 
     def __init__(self) -> None:
         self._db = sqlite3.connect("", isolation_level=None)
-        self._db.create_function("is_named", 2, matches_tool_name, deterministic=True)
+        self._db.create_function("matches_tool", 2, matches_tool_name, deterministic=True)
         self._db.executescript(_SCHEMA)
         self._running: dict[str, CallView] = {}
         self._pending_views: dict[tuple[str, int], CallView] = {}
@@ -146,9 +146,8 @@ class CallIndex:
         view = self._running.pop(call_id, None)
         started_ms = decision.input.timestamp_ms if view is None else view.began_ms
         tool = decision.tool or ("" if view is None else view.tool)
-        self._pending_successes.append(
-            (call_id, tool, started_ms, None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else to_undo_id(call_id))
-        )
+        undo_id = None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else to_undo_id(call_id)
+        self._pending_successes.append((call_id, tool, started_ms, undo_id))
         if len(self._pending_successes) >= _BATCH_SIZE:
             self._flush()
 
@@ -170,16 +169,16 @@ class CallIndex:
         self._pending_views = {}
         self._pending_successes = []
 
-    def _flush_and_execute(self, statement: str, *values: object) -> list[Any]:
+    def _flush_and_execute(self, statement: str, *values: object, **named_values: object) -> list[Any]:
         self._flush()
         self._execute("DELETE FROM running")
         running = ((view.call_id, view.tool, view.began_ms) for view in self._running.values())
         self._execute_many("INSERT INTO running VALUES (?, ?, ?)", running)
-        return self._execute(statement, *values)
+        return self._execute(statement, *values, **named_values)
 
-    def _execute(self, statement: str, *values: object) -> list[Any]:
+    def _execute(self, statement: str, *values: object, **named_values: object) -> list[Any]:
         with _translate_disk_errors():
-            return self._db.execute(statement, values).fetchall()
+            return self._db.execute(statement, named_values or values).fetchall()
 
     def _execute_many(self, statement: str, rows: Iterable[tuple[object, ...]]) -> None:
         with _translate_disk_errors():
@@ -232,15 +231,15 @@ class CallIndex:
         Returns the number of matching calls, and how many of them have a whole-word match.
         """
         statement = (
-            "INSERT INTO marked VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
+            "INSERT INTO matches VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
             "SET at_ms = min(at_ms, excluded.at_ms), is_whole_word = is_whole_word OR excluded.is_whole_word"
         )
         self._execute_many(statement, matches)
-        return tuple(self._execute("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM marked")[0])
+        return tuple(self._execute("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM matches")[0])
 
     def find_newest_matches(self, limit: int, *, whole_word: bool) -> list[tuple[str, int]]:
         """Return (call_id, timestamp_ms) for the newest text matches."""
-        statement = "SELECT call_id, at_ms FROM marked WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
+        statement = "SELECT call_id, at_ms FROM matches WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
         return self._execute(statement, whole_word, limit)
 
     def find_newest(
@@ -248,28 +247,19 @@ class CallIndex:
     ) -> tuple[list[tuple[str, int]], int]:
         """Return (call_id, timestamp_ms) for the newest calls that pass the filter, and the total count.
 
-        `whole_word` True requires a whole-word text match, False any text match, and None no match.
+        `whole_word` True requires a whole-word text match, False accepts any text match, and None ignores the text.
         """
-        from_clause = (
-            "FROM calls WHERE (?1 IS NULL OR state = ?1) AND (unchecked OR NOT ?2) AND (finished OR NOT ?5)"
-            f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT ?6)"
-            " AND (?3 IS NULL OR is_named(tool, ?3))"
-            " AND (?4 IS NULL OR call_id IN (SELECT call_id FROM marked WHERE is_whole_word >= ?4))"
+        source = (
+            "FROM calls WHERE (:state IS NULL OR state = :state)"
+            " AND (unchecked OR NOT :unanswered) AND (finished OR NOT :finished)"
+            f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT :unresolved)"
+            " AND (:tool IS NULL OR matches_tool(tool, :tool))"
+            " AND (:whole_word IS NULL OR call_id IN (SELECT call_id FROM matches WHERE is_whole_word >= :whole_word))"
         )
-        values = (
-            call_filter.state,
-            call_filter.unanswered,
-            call_filter.tool,
-            whole_word,
-            call_filter.finished,
-            call_filter.unresolved,
-        )
-        newest = self._flush_and_execute(
-            f"SELECT call_id, at_ms {from_clause} ORDER BY 2 DESC LIMIT ?7", *values, limit
-        )
-        if len(newest) < limit:
-            return newest, len(newest)
-        return newest, self._execute(f"SELECT count(*) {from_clause}", *values)[0][0]
+        values = {**call_filter._asdict(), "whole_word": whole_word, "limit": limit}
+        newest = self._flush_and_execute(f"SELECT call_id, at_ms {source} ORDER BY 2 DESC LIMIT :limit", **values)
+        total = len(newest) if len(newest) < limit else self._execute(f"SELECT count(*) {source}", **values)[0][0]
+        return newest, total
 
 
 def _to_columns(view: CallView) -> tuple[object, ...]:

@@ -44,23 +44,20 @@ class RejectedInput(NamedTuple):
     decision: Decision | None
 
 
-def _get_live_log(source_log: Archive) -> Archive:
-    return source_log.log if isinstance(source_log, LogWithArchive) else source_log
+def _get_live_log(log: Archive) -> Archive:
+    return log.log if isinstance(log, LogWithArchive) else log
 
 
-def fetch_strays(source_log: Archive) -> list[StrayRecords]:
-    log = _get_live_log(source_log)
-    return log.fetch_stray_records() if isinstance(log, ClusterSource) else []
+def fetch_strays(log: Archive) -> list[StrayRecords]:
+    live_log = _get_live_log(log)
+    return live_log.fetch_stray_records() if isinstance(live_log, ClusterSource) else []
 
 
-def fetch_offset_ranges(source_log: Archive, within: TimeRange = ALL_TIME) -> OffsetRanges:
+def fetch_offset_ranges(log: Archive, within: TimeRange = ALL_TIME) -> OffsetRanges:
     """Map a time range to offsets, capped at the last stable offset so that open transactions do not block reads."""
-    histories = {
-        (source_log.facts.decisions_topic, partition): source_log.partition(partition)
-        for partition in source_log.partitions
-    }
-    for topic, partition, _ in fetch_strays(source_log):
-        histories[topic, partition] = _get_live_log(source_log).partition(partition)
+    histories = {(log.facts.decisions_topic, partition): log.partition(partition) for partition in log.partitions}
+    for topic, partition, _ in fetch_strays(log):
+        histories[topic, partition] = _get_live_log(log).partition(partition)
     ranges = {}
     for (topic, partition), history in histories.items():
         start, end = fetch_offset_bounds(history, topic, within)
@@ -71,25 +68,23 @@ def fetch_offset_ranges(source_log: Archive, within: TimeRange = ALL_TIME) -> Of
 
 
 def limit_to_newest(ranges: OffsetRanges, max_offsets: int) -> OffsetRanges:
-    return {
-        topic_partition: Bounds(max(start, end - max_offsets), end) for topic_partition, (start, end) in ranges.items()
-    }
+    return {key: Bounds(max(start, end - max_offsets), end) for key, (start, end) in ranges.items()}
 
 
-def read_rejected(source_log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]:
+def read_rejected(log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]:
     """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
     for (topic, partition), bounds in ranges.items():
-        if topic != source_log.facts.decisions_topic:
-            yield from _read_strays(_get_live_log(source_log), topic, partition, bounds)
+        if topic != log.facts.decisions_topic:
+            yield from _read_strays(_get_live_log(log), topic, partition, bounds)
             continue
-        decisions = _read_sender_faults(source_log, partition, bounds)
+        decisions = _read_sender_faults(log, partition, bounds)
         while batch := list(islice(decisions, _BATCH_SIZE)):
-            yield from _fetch_events(source_log, partition, batch)
+            yield from _fetch_events(log, partition, batch)
 
 
-def _read_sender_faults(source_log: Archive, partition: int, bounds: Bounds) -> Iterator[Decision]:
-    decoder = OutputDecoder(source_log.lookup)
-    for record in read_sealed(source_log, partition, bounds):
+def _read_sender_faults(log: Archive, partition: int, bounds: Bounds) -> Iterator[Decision]:
+    decoder = OutputDecoder(log.lookup)
+    for record in read_sealed(log, partition, bounds):
         try:
             if _may_be_rejection(record) and is_sender_fault(decision := decoder.decode_decision(record.value)):
                 yield decision
@@ -108,19 +103,17 @@ def _may_be_rejection(record: LogRecord) -> bool:
     return read_long(value, position)[0] == _REJECT_AVRO_INDEX
 
 
-def _fetch_events(source_log: Archive, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
+def _fetch_events(log: Archive, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
     events: dict[tuple[str, int], Event | None] = {}
-    for topic, decode in zip(source_log.facts.input_topics, build_event_decoders(source_log.lookup), strict=True):
+    for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
         offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
         with suppress(AccessError, ClusterError):  # without the event, only the sender's name is missing
-            for record in read_records_at(source_log.partition(partition), topic, offsets):
+            for record in read_records_at(log.partition(partition), topic, offsets):
                 events[topic, record.offset] = decode(record.key, record.value)
     for decision in decisions:
-        input_ref = decision.input
-        event = events.get((input_ref.topic, input_ref.offset))
-        yield RejectedInput(
-            classify_rejection(decision.reason, input_ref.topic, event), decision.call_id, input_ref, event, decision
-        )
+        event = events.get((decision.input.topic, decision.input.offset))
+        kind = classify_rejection(decision.reason, decision.input.topic, event)
+        yield RejectedInput(kind, decision.call_id, decision.input, event, decision)
 
 
 def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> Iterator[RejectedInput]:

@@ -53,43 +53,31 @@ class RejectedSuccess(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """Serialize without the payload."""
-        input_ref = self.rejected.input
-        location = {
-            "partition": input_ref.partition,
-            "offset": input_ref.offset,
-            "timestamp_ms": input_ref.timestamp_ms,
-        }
+        ref = self.rejected.input
+        location = {"partition": ref.partition, "offset": ref.offset, "timestamp_ms": ref.timestamp_ms}
         return {"call_id": self.result.call_id, "effect": str(self.state), **self.rejected.kind._asdict(), **location}
 
 
 def to_rejected_success(rejected: RejectedInput) -> RejectedSuccess | None:
     """Return None if the input reports no effect. An unreadable record in `results` counts as outcome UNKNOWN."""
-    input_ref = rejected.input
-    event_or_decision = rejected.event if isinstance(rejected.event, Result) else rejected.decision
-    if (
-        not input_ref.topic.endswith("results")
-        or not rejected.call_id
-        or (event_or_decision and event_or_decision.outcome is Outcome.FAILURE)
-    ):
+    event = rejected.event
+    outcome = event.outcome if isinstance(event, Result) else rejected.decision and rejected.decision.outcome
+    if not rejected.input.topic.endswith("results") or not rejected.call_id or outcome is Outcome.FAILURE:
         return None
-    placeholder_id = f"rejected at {input_ref.partition}@{input_ref.offset}"
-    # A stand-in for an unreadable record, with epoch 1 and incarnation -1. `_classify_effect` fills in the latter.
-    result = Result(
-        placeholder_id,
-        rejected.call_id,
-        1,
-        -1,
-        placeholder_id,
-        Outcome.UNKNOWN,
-        None,
-        "audit rejected",
-        input_ref.timestamp_ms,
-    )
-    if isinstance(event_or_decision, Result):
-        result = replace(
-            event_or_decision,
-            epoch=max(1, event_or_decision.epoch or 1),
-            execution_id=event_or_decision.execution_id or placeholder_id,
+    placeholder_id = f"rejected at {rejected.input.partition}@{rejected.input.offset}"
+    if isinstance(event, Result):
+        result = replace(event, epoch=max(1, event.epoch or 1), execution_id=event.execution_id or placeholder_id)
+    else:
+        result = Result(
+            event_id=placeholder_id,
+            call_id=rejected.call_id,
+            epoch=1,
+            incarnation=-1,  # `_classify_effect` fills it in
+            execution_id=placeholder_id,
+            outcome=Outcome.UNKNOWN,
+            payload=None,
+            source="audit rejected",
+            occurred_at_ms=rejected.input.timestamp_ms,
         )
     return RejectedSuccess(rejected, result)
 
@@ -165,8 +153,8 @@ class Rejections:
         send_command = f"epochfence send {log_options}".strip()
         advice = {
             EffectState.MAY_EXIST: (
-                f"No undo has begun since, so the effect may stand even if the call reads undone. `{list_command} --results "
-                f"| {send_command}` reports these results to the processor"
+                "No undo has begun since, so the effect may stand even if the call reads undone. "
+                f"`{list_command} --results | {send_command}` reports these results to the processor"
             ),
             EffectState.NO_CALL: "The processor does not know these calls, so check their effects by hand",
             EffectState.NOT_CHECKED: f"Their effects were not checked in time: run `{list_command}`",
@@ -175,10 +163,8 @@ class Rejections:
             calls = sorted({success.result.call_id for success in self.successes if success.state is state})
             more = f" and {len(calls) - _MAX_CALLS_SHOWN:,} more" if len(calls) > _MAX_CALLS_SHOWN else ""
             if calls:
-                yield (
-                    state,
-                    f"a possible success was rejected for {format_call_ids(calls[:_MAX_CALLS_SHOWN])}{more}. {remedy}",
-                )
+                examples = format_call_ids(calls[:_MAX_CALLS_SHOWN])
+                yield state, f"a possible success was rejected for {examples}{more}. {remedy}"
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -220,11 +206,8 @@ def _read_call_decisions(log: Archive, successes: Sequence[RejectedSuccess]) -> 
             decisions_by_call |= {call_id: [] for call_id in pending_ids}
             for decision in read_decisions_by_key(log, partition, set(map(str.encode, pending_ids)), since_ms):
                 decisions_by_call.setdefault(decision.call_id, []).append(decision)
-            pending_ids = {
-                call_id
-                for call_id in pending_ids
-                if all(decision.call_seq != 1 for decision in decisions_by_call[call_id])
-            }
+                if decision.call_seq == 1:
+                    pending_ids.discard(decision.call_id)
             if not pending_ids:
                 break
     return decisions_by_call

@@ -113,16 +113,13 @@ class Distribution:
         """Record a duration."""
         self._counts[_round_duration(duration_ms)] += 1
         self.count += 1
-        if self.max_ms is None:
-            self.max_ms = duration_ms
-        else:
-            self.max_ms = max(self.max_ms, duration_ms)
+        self.max_ms = duration_ms if self.max_ms is None else max(self.max_ms, duration_ms)
 
     def percentile(self, percent: int) -> int | None:
         """Return the nearest-rank percentile, or None if the distribution is empty."""
         if self.max_ms is None:
             return None
-        rank = max(1, -(-self.count * percent // 100))
+        rank = max(1, -(-self.count * percent // 100))  # the division rounds up
         for duration_ms in sorted(self._counts):
             rank -= self._counts[duration_ms]
             if rank <= 0:
@@ -451,9 +448,7 @@ def _decision_counts_to_json(counts: DecisionCounts) -> dict[str, int]:
 
 
 def format_verdict(verdict: Verdict, reason: Reason) -> str:
-    if reason is Reason.NONE:
-        return str(verdict)
-    return f"{verdict} {reason}"
+    return str(verdict) if reason is Reason.NONE else f"{verdict} {reason}"
 
 
 def _counter_to_json(counts: Counter[Any]) -> dict[str, int]:
@@ -487,9 +482,8 @@ def make_report(
     a newer rules version or an empty time range.
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
-    report = Report(
-        archive.prefix, partition_ids, within.checked(), describe_missing_data(archive, partition_ids, within)
-    )
+    report = Report(archive.prefix, partition_ids, within.checked())
+    report.lacks = describe_missing_data(archive, partition_ids, within)
     report.file_name = archive.path.name if isinstance(archive, FileSource) else None
     report.has_all_partitions = len(set(partition_ids)) == archive.facts.partition_count
     tallies = [_PartitionTally(report, partition) for partition in partition_ids]
@@ -534,14 +528,13 @@ def _summarize_non_final_undos(log: Archive, tallies: Iterable["_PartitionTally"
     count_by_tool = Counter[str | None]()
     sources_by_tool = dict[str | None, set[str]]()
     for tally in tallies:
-        source_by_offset = _read_compensation_sources(
-            log, tally.partition, [offset for _, offset in tally.non_final_undos if offset is not None]
-        )
+        offsets = [offset for _, offset in tally.non_final_undos if offset is not None]
+        source_by_offset = _read_compensation_sources(log, tally.partition, offsets)
         for tool, offset in tally.non_final_undos:
             count_by_tool[tool] += 1
-            sources_by_tool.setdefault(tool, set()).update(
-                [source_by_offset[offset]] if offset in source_by_offset else []
-            )
+            sources = sources_by_tool.setdefault(tool, set())
+            if offset in source_by_offset:
+                sources.add(source_by_offset[offset])
     return [NotFinal(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()]
 
 
@@ -602,9 +595,8 @@ class _CallInRange:
         now = _WaitStart(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
         self.unsettled_since = _update_wait_start(view.unsettled, self.unsettled_since, now)
         self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
-        self.reported_since = _update_wait_start(
-            view.reported_in_epoch is not None, self.reported_since, _WaitStart(decided.timestamp_ms, False)
-        )
+        exactly_now = _WaitStart(decided.timestamp_ms, may_predate_range=False)
+        self.reported_since = _update_wait_start(view.reported_in_epoch is not None, self.reported_since, exactly_now)
 
     @property
     def is_settled(self) -> bool:
@@ -619,7 +611,7 @@ def _update_wait_start(is_waiting: bool, earlier: _WaitStart | None, now: _WaitS
 
 
 _CallKey = tuple[str, int | None]
-"""(call_id, incarnation), which is the slice `[1:3]` of a `CallName`."""
+"""(call_id, incarnation)"""
 
 
 class _PartitionTally:
@@ -645,19 +637,11 @@ class _PartitionTally:
         timestamp_ms = decided.timestamp_ms
         if decision.is_question or is_ledger_decision(decision):
             return
-        if report.first_ms is None:
-            report.first_ms = timestamp_ms
-        else:
-            report.first_ms = min(report.first_ms, timestamp_ms)
-        if report.last_ms is None:
-            report.last_ms = timestamp_ms
-        else:
-            report.last_ms = max(report.last_ms, timestamp_ms)
+        report.first_ms = timestamp_ms if report.first_ms is None else min(report.first_ms, timestamp_ms)
+        report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
-        tracked = None
-        if decision.call_seq:
-            tracked = self._update_call(decided)
+        tracked = self._update_call(decided) if decision.call_seq else None
         call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
             _record_occurrence(self._orphans, call, decided)
@@ -665,10 +649,8 @@ class _PartitionTally:
             _record_occurrence(self._double_compensations, call, decided)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
             self._record_late_result(call, tracked, decision)
-        if (
-            decision.event is not EventType.NONE
-            and self._last_writer.apply(decision.call_id, decision.event, decision.outcome).ghost
-        ):
+        has_event = decision.event is not EventType.NONE
+        if has_event and self._last_writer.apply(decision.call_id, decision.event, decision.outcome).ghost:
             _record_occurrence(self._ghost_writes, call, decided)
             if decision.verdict is Verdict.REJECT:
                 report.ghost_writes.rejected += 1
@@ -681,9 +663,8 @@ class _PartitionTally:
             self._count_final_state(call)
             self._append_if_waiting(call, call.unsettled_since, report.unsettled)
             self._append_if_waiting(call, call.escalated_since, report.escalated)
-            self._append_if_waiting(
-                call, call.reported_since, report.flagged if call.view.is_only_flagged else report.reported
-            )
+            reported = report.flagged if call.view.is_only_flagged else report.reported
+            self._append_if_waiting(call, call.reported_since, reported)
         report.orphaned_effects += self._orphans.values()
         report.double_compensations += self._double_compensations.values()
         report.ghost_writes.calls += self._ghost_writes.values()
@@ -733,37 +714,32 @@ class _PartitionTally:
 
     def _append_if_waiting(self, call: _CallInRange, since: _WaitStart | None, calls: list[WaitingCall]) -> None:
         if since is not None:
-            view = call.view
-            for_ms = self._report.as_of_ms - since.timestamp_ms
-            name = self._to_call_name(view)
-            calls.append(
-                WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.may_predate_range)
-            )
+            since_ms, may_predate_range = since
+            for_ms = self._report.as_of_ms - since_ms
+            name = self._to_call_name(call.view)
+            calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
 
     def _record_late_result(self, call: CallName, tracked: _CallInRange | None, decision: Decision) -> None:
         """Count a late result, with the time since its epoch was fenced if that lies in the range."""
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
-        fenced_ms = (
-            None if tracked is None or decision.epoch is None else tracked.epoch_start_ms.get(decision.epoch + 1)
-        )
-        lateness_ms = None
-        if fenced_ms is not None:
-            lateness_ms = decision.input.timestamp_ms - fenced_ms
-        if lateness_ms is None:
+        fenced_ms = None
+        if tracked is not None and decision.epoch is not None:
+            fenced_ms = tracked.epoch_start_ms.get(decision.epoch + 1)
+        key = call.call_id, call.incarnation
+        previous = self._late_results.get(key)
+        longest_ms = None if previous is None else previous.latest_ms
+        if fenced_ms is None:
             late.unmeasured += 1
         else:
-            late.lateness.add(lateness_ms)
-        previous = self._late_results.get(call[1:3])
-        if previous is not None and previous.latest_ms is not None:
-            lateness_ms = previous.latest_ms if lateness_ms is None else max(previous.latest_ms, lateness_ms)
-        self._late_results[call[1:3]] = Late(
-            call, 1 if previous is None else previous.times + 1, decision.seq, lateness_ms
-        )
+            delay_ms = decision.input.timestamp_ms - fenced_ms
+            late.lateness.add(delay_ms)
+            longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
+        self._late_results[key] = Late(call, 1 if previous is None else previous.times + 1, decision.seq, longest_ms)
 
 
 def _record_occurrence(entries: dict[_CallKey, Noted], call: CallName, decided: Decided) -> None:
-    previous = entries.get(call[1:3])
-    count = 1 if previous is None else previous.times + 1
-    entries[call[1:3]] = Noted(call, count, decided.decision.seq, decided.timestamp_ms)
+    key = call.call_id, call.incarnation
+    count = entries[key].times + 1 if key in entries else 1
+    entries[key] = Noted(call, count, decided.decision.seq, decided.timestamp_ms)

@@ -64,20 +64,19 @@ def find_calls(
     uuid = parse_call_uuid(text)
     uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
     with CallIndex() as index:
+        match_count = whole_word_count = 0
         if text:
             matches = chain(_scan_for_text(log, _TextMatcher(text), within), uuid_matches)
             match_count, whole_word_count = index.add_matches(matches)
-        else:
-            match_count = 0
-            whole_word_count = 0
         whole_word = whole_word_count > 0 and not anywhere
         count = whole_word_count if whole_word else match_count
-        # Call states need indexing only without a text, or to filter a large number of matches.
-        if text and (count <= _MAX_DIRECT_READS or call_filter == OutcomeFilter()):
-            candidates = index.find_newest_matches(
-                max(limit, _MAX_DIRECT_READS) if count <= _MAX_DIRECT_READS else limit, whole_word=whole_word
-            )
+        if text and count <= _MAX_DIRECT_READS:
+            # Take all matches, and filter their summaries below.
+            candidates = index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word)
+        elif text and call_filter == OutcomeFilter():
+            candidates = index.find_newest_matches(limit, whole_word=whole_word)
         else:
+            # No text, or too many matches to read: index the state of every call, and filter in SQL.
             for partition in log.partitions:
                 for decided in read_decisions(log, partition, TimeRange(within.since_ms) if text else within):
                     index.add(decided.decision)
@@ -106,9 +105,8 @@ class _TextMatcher:
         except UnicodeEncodeError:
             raise UsageError("the text is not UTF-8") from None
         # Prefilter on the most selective word: prefer one with digits, then the longest.
-        self._prefilter_needles = _encode_variants(
-            max(words, key=lambda word: (any(map(str.isdigit, word)), len(word)))
-        )
+        best_word = max(words, key=lambda word: (any(map(str.isdigit, word)), len(word)))
+        self._prefilter_needles = _encode_variants(best_word)
         self._substring_regex = re.compile(pattern)
         # An escape sequence such as %20 or \n also counts as a word boundary.
         word_start = rb"(?:(?<![a-z0-9])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
@@ -165,10 +163,7 @@ def _scan_for_uuid(log: Archive, uuid: str, within: TimeRange) -> Iterator[tuple
     for partition in log.partitions:
         for decided in read_decisions(log, partition, within):
             dispatch = decided.decision.dispatch
-            if (
-                dispatch is not None
-                and derive_call_uuid(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid
-            ):
+            if dispatch and derive_call_uuid(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid:
                 yield decided.decision.call_id, decided.decision.input.timestamp_ms, True
 
 
@@ -206,11 +201,7 @@ def require_known_tool(name: str, tools: Collection[str]) -> None:
         return
     short_name = short_tool_name(name).lower()
     close_names = get_close_matches(short_name, {short_tool_name(tool).lower() for tool in tools}, n=3)
-    similar_tools = [
-        tool for tool in sorted(tools) if short_tool_name(tool).lower() in close_names or short_name in tool.lower()
-    ]
-    suggestions = ", ".join(printable(tool) for tool in (similar_tools or sorted(tools))[:_MAX_SUGGESTIONS])
-    hint = (
-        f"Did you mean {suggestions}?" if similar_tools else f"It has {suggestions}" if tools else "It has no calls yet"
-    )
+    similar = [tool for tool in tools if short_tool_name(tool).lower() in close_names or short_name in tool.lower()]
+    suggestions = ", ".join(printable(tool) for tool in sorted(similar or tools)[:_MAX_SUGGESTIONS])
+    hint = f"Did you mean {suggestions}?" if similar else f"It has {suggestions if tools else 'no calls yet'}"
     raise UsageError(f"the log has no call of a tool {name!r:.100}. {hint}")

@@ -41,10 +41,8 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
         if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:
             return None
         # Also fetch the decision that carries the snapshot, because the caller resumes after it.
-        inclusive_snapshot = LocatedSnapshot(
-            latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1), latest.offset
-        )
-        open_work = fetch_snapshot_work(inclusive_snapshot, partial(point_lookup.fetch_decisions, partition))
+        inclusive = LocatedSnapshot(latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1), latest.offset)
+        open_work = fetch_snapshot_work(inclusive, partial(point_lookup.fetch_decisions, partition))
         if open_work is None:
             return None
         result = SnapshotEscalations([], {}, latest.offset + 1)
@@ -77,11 +75,8 @@ def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[Comm
 
 def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[CommittedDecision]) -> list[Decision]:
     """Prepend the call's earlier decisions, back to the one that opened it."""
-    earlier = (
-        []
-        if call_decisions[0].decision.call_seq == 1
-        else point_lookup.fetch_earlier_decisions(call_decisions[0], lambda _: False)
-    )
+    first = call_decisions[0]
+    earlier = [] if first.decision.call_seq == 1 else point_lookup.fetch_earlier_decisions(first, lambda _: False)
     return [committed.decision for committed in earlier + call_decisions]
 
 
@@ -94,8 +89,7 @@ def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo:
     with suppress(EpochfenceError):
         committed = point_lookup.fetch_decision(partition, seq)
         if committed.decision.call_id == undo.undoes and committed.decision.incarnation is not None:
-            target = build_summaries(
-                fetch_input_events(log, partition, _fetch_full_history(point_lookup, [committed]))
-            )[-1]
+            decisions = _fetch_full_history(point_lookup, [committed])
+            target = build_summaries(fetch_input_events(log, partition, decisions))[-1]
             return target.with_undo(undo) if target.is_success else None
     return None

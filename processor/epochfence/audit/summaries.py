@@ -44,15 +44,10 @@ def read_summaries(
     summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
     loaded = {(summary.call_id, summary.incarnation) for summary in summaries}
     missing_target_ids = {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
-    undo_targets = [
-        summary
-        for summary in _read_unmerged(log, missing_target_ids, None)
-        if (summary.call_id, summary.incarnation) not in loaded
-    ]
-    merged = merge_undos([*summaries, *undo_targets])
-    requested = [
-        summary for summary in merged if summary.undo_call_id or (summary.call_id, summary.incarnation) in loaded
-    ]
+    # An undo call may roll back a call that was not selected. Read those too, but keep only the ones that merge.
+    targets = _read_unmerged(log, missing_target_ids, since_ms=None)
+    merged = merge_undos(summaries + [call for call in targets if (call.call_id, call.incarnation) not in loaded])
+    requested = [call for call in merged if call.undo_call_id or (call.call_id, call.incarnation) in loaded]
     return _load_parent_states(log, requested)
 
 
@@ -150,17 +145,13 @@ def _read_unmerged(
     for partition in keys_by_partition.keys() & log.partitions.keys():
         decisions = list(read_decisions_by_key(log, partition, keys_by_partition[partition], since_ms))
         opened_in_range = {decision.incarnation for decision in decisions if decision.call_seq == 1}
-        opened_earlier = {
-            decided.incarnation for decided in decisions if decided.incarnation is not None
-        } - opened_in_range
+        incarnations = {decision.incarnation for decision in decisions if decision.incarnation is not None}
+        opened_earlier = incarnations - opened_in_range
         if opened_earlier and since_ms is not None:
-            calls_in_range = {(decision.call_id, decision.incarnation) for decision in decisions}
-            full_history = read_decisions_by_key(
-                log, partition, keys_by_partition[partition], _fetch_scan_start_ms(log, partition, min(opened_earlier))
-            )
-            decisions = [
-                decision for decision in full_history if (decision.call_id, decision.incarnation) in calls_in_range
-            ]
+            selected = {(decision.call_id, decision.incarnation) for decision in decisions}
+            start_ms = _fetch_scan_start_ms(log, partition, min(opened_earlier))
+            history = read_decisions_by_key(log, partition, keys_by_partition[partition], start_ms)
+            decisions = [decision for decision in history if (decision.call_id, decision.incarnation) in selected]
         if last_seqs is not None:
             decisions = [decision for decision in decisions if decision.seq <= last_seqs[partition]]
         summaries += build_summaries(fetch_input_events(log, partition, decisions))

@@ -57,10 +57,8 @@ def _parse_unix_ms(digits: str) -> int:
     """Raises UsageError if the number of digits suggests another unit."""
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
-    likely_meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "no time")
-    raise UsageError(
-        f"'{digits:.30}' is {likely_meaning}, and would be read as milliseconds. Write {TIME_FORMATS_HELP}"
-    )
+    meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "no time")
+    raise UsageError(f"'{digits:.30}' is {meaning}, and would be read as milliseconds. Write {TIME_FORMATS_HELP}")
 
 
 def _parse_time_of_day(text: str, now: datetime) -> datetime | None:
@@ -149,9 +147,8 @@ def fetch_offset_bounds(history: PartitionHistory, topic: str, within: TimeRange
         stop = max(start, min(end, fetch_offset_for_time(history, topic, within.until_ms)))
         # Do not wait for an open transaction after the range: it may be the incident that the audit is about.
         remaining = Bounds(stop, history.fetch_stable_offset(topic) if isinstance(history, LiveHistory) else end)
-        for offset in _scan_out_of_order_offsets(
-            history, topic, remaining, range(within.since_ms or 0, within.until_ms)
-        ):
+        times_ms = range(within.since_ms or 0, within.until_ms)
+        for offset in _scan_out_of_order_offsets(history, topic, remaining, times_ms):
             if start == stop:
                 start = offset
             stop = offset + 1

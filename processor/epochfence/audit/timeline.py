@@ -72,26 +72,20 @@ class Moment:
     @property
     def speaker(self) -> Speaker:
         """The role of the event's sender."""
-        by_cause = None
-        if self.decision.cause is not None:
-            by_cause = _SPEAKER_BY_CAUSE.get(self.decision.cause)
+        by_cause = None if self.decision.cause is None else _SPEAKER_BY_CAUSE.get(self.decision.cause)
         return by_cause or _SPEAKER_BY_EVENT.get(self.decision.event, Speaker.UNKNOWN)
 
     @property
     def source(self) -> str | None:
         """The sender's self-reported name. It is not authenticated."""
-        if self.event is None:
-            return None
-        return self.event.source
+        return None if self.event is None else self.event.source
 
     @property
     def token(self) -> str:
         """The fence token in the event: (incarnation, epoch), with `?` for a missing part."""
         if isinstance(self.event, ToolCall) or self.decision.event in (EventType.TOOL_CALL, EventType.NONE):
             return "none"
-        incarnation = None
-        if self.event is not None:
-            incarnation = self.event.incarnation
+        incarnation = None if self.event is None else self.event.incarnation
         return f"({_format_optional(incarnation)}, {_format_optional(self.decision.epoch)})"
 
     @property
@@ -101,7 +95,7 @@ class Moment:
         if decision.event is EventType.NONE:
             return "undecodable bytes"
         detail = decision.outcome or decision.cause
-        return " ".join(filter(None, (str(decision.event), None if detail is None else str(detail))))
+        return f"{decision.event} {detail}" if detail else str(decision.event)
 
     @property
     def remark(self) -> str:
@@ -245,14 +239,13 @@ def read_timelines(
     for record, decision in decisions:
         input_ref = decision.input
         input_record = inputs.get((input_ref.topic, input_ref.offset))
-        event = None
-        missing_reason = None
+        missing_reason: str | None
         if input_record is None:
+            event = None
             missing_reason = "it was deleted"
         else:
             event = decoders[input_ref.topic](input_record.key, input_record.value)
-            if event is None:
-                missing_reason = "it does not decode"
+            missing_reason = "it does not decode" if event is None else None
         moment = Moment(decision, record.offset, record.timestamp_ms, event, missing_reason)
         moments.setdefault(call_id_by_key[record.key or b""], []).append(moment)
     extent = log.partitions[partition]
@@ -262,9 +255,7 @@ def read_timelines(
         visible_moments = tuple(moment for moment in call_moments if not moment.decision.is_question)
         if not visible_moments:
             continue
-        later_gap = None
-        if gap is not None and gap.offset > call_moments[-1].offset:
-            later_gap = gap.description
+        later_gap = gap.description if gap is not None and gap.offset > call_moments[-1].offset else None
         timelines[call_id] = Timeline(
             call_id,
             partition,
@@ -276,16 +267,12 @@ def read_timelines(
             decided=tuple(moment.decision for moment in call_moments),
             story=_summarize_latest_incarnation(call_moments),
         )
-    if within.until_ms is not None:
-        return timelines
-    return _load_rollback_states(log, timelines)
+    return _load_rollback_states(log, timelines) if within.until_ms is None else timelines
 
 
 def _summarize_latest_incarnation(moments: Iterable[Moment]) -> Story | None:
     summaries = build_summaries((moment.decision, moment.event) for moment in moments)
-    if summaries and summaries[-1].has_state:
-        return summaries[-1]
-    return None
+    return summaries[-1] if summaries and summaries[-1].has_state else None
 
 
 def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
@@ -293,11 +280,8 @@ def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[
 
     A rollback is logged under another call_id, so the call's own decisions do not show it.
     """
-    succeeded = {
-        timeline.call_id: timeline.story
-        for timeline in timelines.values()
-        if timeline.story and timeline.story.is_success
-    }
+    summaries = {call_id: timeline.story for call_id, timeline in timelines.items()}
+    succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
     ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
     for summary in read_summaries(log, ids_to_read, since_ms):
@@ -341,19 +325,13 @@ def _read_input_records(
     return {
         (topic, record.offset): record
         for topic in log.facts.input_topics
-        for record in read_records_at(
-            history, topic, (input_ref.offset for input_ref in input_refs if input_ref.topic == topic)
-        )
+        for record in read_records_at(history, topic, (ref.offset for ref in input_refs if ref.topic == topic))
     }
 
 
 def _format_incarnation(decision: Decision) -> str:
-    if decision.incarnation is None:
-        return "no incarnation"
-    return f"incarnation {decision.incarnation}"
+    return "no incarnation" if decision.incarnation is None else f"incarnation {decision.incarnation}"
 
 
 def _format_optional(value: int | None) -> str:
-    if value is None:
-        return "?"
-    return str(value)
+    return "?" if value is None else str(value)

@@ -156,9 +156,7 @@ class UnreplayableLedgers:
         """
         key = to_table_key(decision.call_id)
         response = parse_ledger_response(decision)
-        incarnation = None
-        if response is not None:
-            incarnation = response.state.incarnation
+        incarnation = None if response is None else response.state.incarnation
         if incarnation is not None and (is_input_missing or incarnation < first_incarnation):
             self._incarnations[key] = incarnation
         elif response is not None and incarnation != self._incarnations.get(key):

@@ -106,9 +106,7 @@ class Change:
 
     def of_parameters(self, parameters: Parameters) -> Parameters:
         """Apply the change to the processor's parameters."""
-        if self.retention_ms is None:
-            return parameters
-        return parameters._replace(retention_ms=self.retention_ms)
+        return parameters if self.retention_ms is None else parameters._replace(retention_ms=self.retention_ms)
 
     def of_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
         """Apply the change to a ToolCall. `record` is the call's current state, if it exists.
@@ -123,9 +121,7 @@ class Change:
             event = replace(event, policy=self.policy, idempotency_key=key)
         if self.orphans is not None:
             event = replace(event, orphans=self.orphans)
-        if self.max_epochs is None:
-            return event
-        return replace(event, max_epochs=self.max_epochs)
+        return event if self.max_epochs is None else replace(event, max_epochs=self.max_epochs)
 
     def words(self) -> str:
         """Describe the change for users."""
@@ -362,11 +358,10 @@ class _PartitionComparison:
     """Runs the baseline and modified replays of one partition in lockstep."""
 
     def __init__(self, log: Archive, partition: int, change: Change, result: WhatIf) -> None:
-        self._partition_id = partition
+        self._partition = partition
         self._change = change
         self._result = result
         self._log = log
-        self._topic_metadata = log.facts
         self._baseline = Partition(Parameters())
         self._modified = Partition(Parameters())
         self._differences: dict[str, CallDifference] = {}
@@ -381,15 +376,13 @@ class _PartitionComparison:
         """The decision on an event that was moved earlier, held until the replay reaches its original position."""
 
     def run(self) -> None:
-        transactions = _read_transactions(self._log, self._partition_id)
+        transactions = _read_transactions(self._log, self._partition)
         first = next(transactions, None)
-        history = self._log.partition(self._partition_id)
-        topics = self._topic_metadata.input_topics
+        history = self._log.partition(self._partition)
+        topics = self._log.facts.input_topics
         inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        self._walk = InputMatcher(
-            self._partition_id, self._topic_metadata, inputs, build_event_decoders(self._log.lookup)
-        )
-        start_checkpoint = self._log.partitions[self._partition_id].begins_after
+        self._matcher = InputMatcher(self._partition, self._log.facts, inputs, build_event_decoders(self._log.lookup))
+        start_checkpoint = self._log.partitions[self._partition].begins_after
         if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
             # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
             start_checkpoint = first.checkpoint
@@ -404,9 +397,8 @@ class _PartitionComparison:
             for transaction in chain((first,), transactions):
                 self._replay_transaction(transaction)
         if self._unseen_positions:
-            raise UsageError(
-                f"no decision answers {', '.join(map(str, sorted(self._unseen_positions)))}: there is no such record"
-            )
+            positions = ", ".join(map(str, sorted(self._unseen_positions)))
+            raise UsageError(f"no decision answers {positions}: there is no such record")
         self._result.differing += self._differences.values()
         self._result.not_folded += len(self._skipped_calls)
 
@@ -437,11 +429,11 @@ class _PartitionComparison:
         if decision.reason is Reason.REPAIRED:
             # A repair skips deleted records and has no event.
             return None
-        status, fold_input, _ = self._walk.match(decision)
+        status, fold_input, _ = self._matcher.match(decision)
         if status is InputStatus.MISSING:
             # The input may have been written after the end offsets were fetched.
-            self._walk.inputs.refresh_end_offsets()
-            status, fold_input, _ = self._walk.match(decision)
+            self._matcher.inputs.refresh_end_offsets()
+            status, fold_input, _ = self._matcher.match(decision)
         if fold_input is None and status is not InputStatus.DELETED:
             raise self._build_mismatch_error(decision, "it answers a record that does not exist")
         if is_marked_erased(decision):
@@ -455,12 +447,12 @@ class _PartitionComparison:
     def _replay_decision(self, decision: Decision) -> None:
         fold_input = self._find_input(decision)
         change = self._change
-        input_ref = decision.input
-        if not self._admit(decision, fold_input):
-            self._unseen_positions.discard(Position(input_ref.topic, input_ref.partition, input_ref.offset))
+        position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
+        is_selected = not is_ledger_decision(decision) and change.call_id in (None, decision.call_id)
+        if not is_selected or self._skip_if_unreplayable(decision, fold_input):
+            self._unseen_positions.discard(position)
             return
         assert fold_input is not None
-        position = Position(input_ref.topic, input_ref.partition, input_ref.offset)
         if change.move is not None and position == change.move.before:
             self._replay_moved_event(change.move.what)
         self._unseen_positions.discard(position)
@@ -475,24 +467,20 @@ class _PartitionComparison:
         else:
             self._compare(decision, self._replay_modified(fold_input, decision))
 
-    def _admit(self, decision: Decision, fold_input: FoldInput | None) -> bool:
-        """Return whether to replay this event. Calls that cannot be replayed are recorded as skipped."""
+    def _skip_if_unreplayable(self, decision: Decision, fold_input: FoldInput | None) -> bool:
+        """If this event or its call's earlier history is unavailable, record the call as skipped and return True."""
         call_id = decision.call_id
-        change = self._change
-        if is_ledger_decision(decision) or change.call_id not in (None, call_id):
-            return False
-        if fold_input is None and not decision.call_seq:
-            return False  # it concerns no call
         if fold_input is None:
+            if not decision.call_seq:
+                return True  # it belongs to no call
             self._calls_missing_input.add(call_id)
-        elif call_id in self._calls_missing_input:
-            pass
-        elif decision.call_seq < 2 or call_id in self._baseline.calls:
-            return True
-        elif not self._starts_mid_log and call_id not in self._skipped_calls:
-            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
+        elif call_id not in self._calls_missing_input:
+            if decision.call_seq < 2 or call_id in self._baseline.calls:
+                return False
+            if not self._starts_mid_log and call_id not in self._skipped_calls:
+                raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
         self._skipped_calls.add(call_id)
-        return False
+        return True
 
     def _replay_baseline(self, decision: Decision, fold_input: FoldInput) -> None:
         """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
@@ -500,11 +488,8 @@ class _PartitionComparison:
         replayed = fold_input.replay(self._baseline, decision)
         if replayed != decision:
             diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
-            raise self._build_mismatch_error(
-                decision,
-                f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}, so the "
-                "change cannot be calculated",
-            )
+            mismatch = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
+            raise self._build_mismatch_error(decision, f"{mismatch}, so the change cannot be calculated")
         self._result.decisions += 1
         self._result.calls += decision.call_seq == 1
         _add_to_totals(self._result.logged, decision)
@@ -514,14 +499,12 @@ class _PartitionComparison:
         event = fold_input.event
         record = fold_input.record
         event_id = "" if event is None else event.event_id
-        topic = self._topic_metadata.input_topics[fold_input.topic_index]
-        input_ref = Input(topic, self._partition_id, record.offset, record.timestamp_ms, event_id)
+        topic = self._log.facts.input_topics[fold_input.topic_index]
+        input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
-        fold_args = event, record.key, fold_input.call_id, fold_input.is_routed_correctly, input_ref
-        decision = (
-            self._modified.decide(*fold_args) if logged is None else self._modified.replay_decision(logged, *fold_args)
-        )
+        args = event, record.key, fold_input.call_id, fold_input.is_routed_correctly, input_ref
+        decision = self._modified.decide(*args) if logged is None else self._modified.replay_decision(logged, *args)
         _add_to_totals(self._result.computed, decision)
         return decision
 
@@ -532,22 +515,18 @@ class _PartitionComparison:
             self._deferred_event = None
             self._compare(decision, self._replay_modified(fold_input, decision))
         elif moved in self._unseen_positions:
-            moved_input = self._walk.fetch_input(moved.topic, moved.offset)
+            moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
             if moved_input is None:
                 raise UsageError(f"there is no record at {moved}")
             self._advanced_decision = self._replay_modified(moved_input, None)
 
     def _compare(self, logged: Decision, computed: Decision | None) -> None:
         baseline = _to_judgement(logged)
-        modified = None
-        if computed is not None:
-            modified = _to_judgement(computed)
+        modified = None if computed is None else _to_judgement(computed)
         call = self._differences.get(logged.call_id)
         if baseline != modified:
             if call is None:
-                call = self._differences[logged.call_id] = CallDifference(
-                    self._partition_id, logged.call_id, logged.seq
-                )
+                call = self._differences[logged.call_id] = CallDifference(self._partition, logged.call_id, logged.seq)
             call.count += 1
             if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
                 call.differing.append(_build_difference(logged, baseline, modified))
@@ -556,18 +535,18 @@ class _PartitionComparison:
             call.computed_end = _to_final_state(self._modified.calls.get(logged.call_id))
 
     def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
-        input_ref = decision.input
+        ref = decision.input
+        topic = self._log.facts.decisions_topic
         return LogError(
-            f"{self._topic_metadata.decisions_topic}[{self._partition_id}] seq {decision.seq} (input {input_ref.topic}@{input_ref.offset}, call "
-            f"{decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
+            f"{topic}[{self._partition}] seq {decision.seq} (input {ref.topic}@{ref.offset}, "
+            f"call {decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
         )
 
 
 def _build_difference(logged: Decision, baseline: Judgement, modified: Judgement | None) -> Differing:
     position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
-    return Differing(
-        logged.seq, position, logged.event, logged.epoch, logged.outcome or logged.cause, baseline, modified
-    )
+    outcome_or_cause = logged.outcome or logged.cause
+    return Differing(logged.seq, position, logged.event, logged.epoch, outcome_or_cause, baseline, modified)
 
 
 def _to_judgement(decision: Decision) -> Judgement:

@@ -21,9 +21,7 @@ from epochfence.text.printable import printable
 def truncate(text: str, max_chars: int) -> str:
     """Escape unprintable characters, then truncate with an ellipsis."""
     escaped = printable(text)
-    if len(escaped) <= max_chars:
-        return escaped
-    return escaped[: max_chars - 1] + "…"
+    return escaped if len(escaped) <= max_chars else escaped[: max_chars - 1] + "…"
 
 
 def escape_html(text: str) -> str:
@@ -40,46 +38,35 @@ _DOUBLE_COMPENSATION_TEXT = "it is the second OK for one key: an operator has an
 DECISION_TEMPLATES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.OPEN, Reason.NONE): "Opened: epoch {live} is live, and the tool may run.",
     (Verdict.FENCE, Reason.NONE): "Fenced: epoch {live} is live now. Answers for older epochs are rejected.",
-    (
-        Verdict.FENCE,
-        Reason.FENCED_BEFORE_OPEN,
-    ): "Cancelled: the timeout came before its call, so the call never opens.",
+    (Verdict.FENCE, Reason.FENCED_BEFORE_OPEN): "Cancelled: the timeout came before its call, so the call never opens.",
     (Verdict.FENCE, Reason.OUTCOME_UNKNOWN): (
         "Fenced: epoch {epoch} may have had an effect, so epoch {live} is live now."
     ),
     (Verdict.FENCE, Reason.COMPENSATION_FAILED): (
         "Fenced: the compensation of epoch {epoch} failed. Epoch {live} tries again."
     ),
-    (
-        Verdict.COMMIT,
-        Reason.NONE,
-    ): "Committed: the {by} of epoch {committed} decides the call. Its outcome is {outcome}.",
-    (
-        Verdict.COMMIT,
-        Reason.DOUBLE_COMPENSATION,
-    ): f"Committed by the {{by}} of epoch {{committed}}, but {_DOUBLE_COMPENSATION_TEXT}",
-    (
-        Verdict.SETTLE,
-        Reason.NONE,
-    ): "Settled: any late effect is undone in epoch {live}. The commit of epoch {committed} stays.",
-    (
-        Verdict.SETTLE,
-        Reason.DOUBLE_COMPENSATION,
-    ): f"Settled: any late effect is undone in epoch {{live}}, but {_DOUBLE_COMPENSATION_TEXT}",
+    (Verdict.COMMIT, Reason.NONE): (
+        "Committed: the {by} of epoch {committed} decides the call. Its outcome is {outcome}."
+    ),
+    (Verdict.COMMIT, Reason.DOUBLE_COMPENSATION): (
+        f"Committed by the {{by}} of epoch {{committed}}, but {_DOUBLE_COMPENSATION_TEXT}"
+    ),
+    (Verdict.SETTLE, Reason.NONE): (
+        "Settled: any late effect is undone in epoch {live}. The commit of epoch {committed} stays."
+    ),
+    (Verdict.SETTLE, Reason.DOUBLE_COMPENSATION): (
+        f"Settled: any late effect is undone in epoch {{live}}, but {_DOUBLE_COMPENSATION_TEXT}"
+    ),
     (Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED): "Escalated: no epoch is left, so a person must act.",
     (Verdict.REJECT, Reason.STALE_EPOCH): "Rejected: epoch {epoch} is over, and epoch {live} is live.",
-    (Verdict.REJECT, Reason.FUTURE_EPOCH): ("Rejected: epoch {epoch} has not begun. Epoch {live} is live."),
+    (Verdict.REJECT, Reason.FUTURE_EPOCH): "Rejected: epoch {epoch} has not begun. Epoch {live} is live.",
     (Verdict.REJECT, Reason.MALFORMED): "Rejected: a field is missing or out of range.",
-    (
-        Verdict.REJECT,
-        Reason.UNKNOWN_CALL,
-    ): "Rejected: the call was never opened, or is forgotten.",
+    (Verdict.REJECT, Reason.UNKNOWN_CALL): "Rejected: the call was never opened, or is forgotten.",
     (Verdict.REJECT, Reason.DUPLICATE): "Rejected: it repeats an earlier event.",
     (Verdict.REJECT, Reason.CONFLICT): "Rejected: it contradicts an earlier event of the call.",
-    (
-        Verdict.REJECT,
-        Reason.ALREADY_COMMITTED,
-    ): "Rejected: epoch {committed} has committed, so there is nothing to end.",
+    (Verdict.REJECT, Reason.ALREADY_COMMITTED): (
+        "Rejected: epoch {committed} has committed, so there is nothing to end."
+    ),
     (Verdict.REJECT, Reason.WRONG_SPEAKER): (
         "Rejected: the wrong program answers in epoch {live}. A result answers a CALL, and a compensation answers a "
         "COMPENSATE."
@@ -91,10 +78,9 @@ DECISION_TEMPLATES: dict[tuple[Verdict, Reason], str] = {
     ),
     (Verdict.REJECT, Reason.DOUBLE_COMPENSATION): f"Rejected: {_DOUBLE_COMPENSATION_TEXT}",
     (Verdict.REJECT, Reason.EXPIRED): "Rejected: the event is too old. Its call may have run already and be forgotten.",
-    (
-        Verdict.REJECT,
-        Reason.MISROUTED,
-    ): "Rejected: the record is in the wrong partition, or its key is not the call_id.",
+    (Verdict.REJECT, Reason.MISROUTED): (
+        "Rejected: the record is in the wrong partition, or its key is not the call_id."
+    ),
     (Verdict.REJECT, Reason.UNDECODABLE): "Rejected: the record is not an event of this topic.",
     (Verdict.REJECT, Reason.OVERSIZED): "Rejected: its arguments or payload are larger than max_body_bytes.",
 }
@@ -113,9 +99,8 @@ _KEPT_TEMPLATES = {
 
 def explain_decision(decision: Decision) -> str:
     """Explain a decision in plain English. The result contains no client-supplied text."""
-    template = DECISION_TEMPLATES.get(
-        (decision.verdict, decision.reason), "{verdict} {reason}: a newer version of epochfence explains it."
-    )
+    fallback = "{verdict} {reason}: a newer version of epochfence explains it."
+    template = DECISION_TEMPLATES.get((decision.verdict, decision.reason), fallback)
     if decision.is_question:
         template = _STATE_QUERY_TEMPLATES[decision.reason]
     elif decision.reason is Reason.CONFLICT and decision.event is EventType.TOOL_CALL:
@@ -148,9 +133,7 @@ def explain_decision(decision: Decision) -> str:
 def format_dispatch(dispatch: Dispatch) -> str:
     """Describe a dispatch. The result contains unescaped client-supplied text, such as the tool name and key."""
     arguments = "no arguments" if dispatch.arguments is None else f"{len(dispatch.arguments)} B of arguments"
-    runner = ""
-    if dispatch.runner is not None:
-        runner = f", to be run by {dispatch.runner}"
+    runner = "" if dispatch.runner is None else f", to be run by {dispatch.runner}"
     return (
         f"{dispatch.action} {dispatch.tool} with token ({dispatch.incarnation}, {dispatch.epoch}), attempt "
         f"{dispatch.attempt}, key {dispatch.idempotency_key}, {arguments}{runner}"
@@ -163,17 +146,15 @@ _MAX_NAME_CHARS = 40
 
 def format_outstanding_effects(count_by_tool: Mapping[str | None, int]) -> str:
     """Summarize how many calls of each tool have an outstanding effect. `count_by_tool` must not be empty."""
-    count = sum(count_by_tool.values())
-    headline = f"{count:,} call{' has' if count == 1 else 's have'} an effect that may still stand"
-    tools = sorted(count_by_tool.items(), key=lambda pair: (-pair[1], pair[0] or ""))
+    total = sum(count_by_tool.values())
+    calls, have = ("call", "has") if total == 1 else ("calls", "have")
+    tools = sorted(count_by_tool, key=lambda tool: (-count_by_tool[tool], tool or ""))
     if len(tools) == 1:
-        # Insert the tool before "has" or "have".
-        return headline.replace(" ha", f" of {_format_tool(tools[0][0], 'an unknown tool')} ha", 1)
-    parts = [
-        f"{tool_count:,} of {_format_tool(tool, 'an unknown tool')}" for tool, tool_count in tools[:_MAX_NAMES_SHOWN]
-    ]
-    other_count = sum(tool_count for _, tool_count in tools[_MAX_NAMES_SHOWN:])
-    return f"{headline}: {', '.join(parts)}{f', {other_count:,} of other tools' if other_count else ''}"
+        return f"{total:,} {calls} of {_format_tool(tools[0])} {have} an effect that may still stand"
+    parts = [f"{count_by_tool[tool]:,} of {_format_tool(tool)}" for tool in tools[:_MAX_NAMES_SHOWN]]
+    if other_count := sum(count_by_tool[tool] for tool in tools[_MAX_NAMES_SHOWN:]):
+        parts.append(f"{other_count:,} of other tools")
+    return f"{total:,} {calls} {have} an effect that may still stand: {', '.join(parts)}"
 
 
 def suggest_commands(
@@ -186,14 +167,13 @@ def suggest_commands(
         log_flags = f" {log_options}".rstrip()
         list_command = f"epochfence audit find --outcome needs-a-person {tool_flag}{log_flags}"
         if tool in without_undo:
-            purpose = f"{_format_tool(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
+            purpose = f"{_format_tool(tool)} has no undo. To list its calls, and close each with --done or --keep"
             steps.append(SuggestedCommand(purpose, list_command))
         elif short_tool_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
-            steps.append(
-                SuggestedCommand(f"To list the calls of {_format_tool(tool, '')}, each with its commands", list_command)
-            )
+            purpose = f"To list the calls of {_format_tool(tool)}, each with its commands"
+            steps.append(SuggestedCommand(purpose, list_command))
         else:
-            purpose = f"To resolve {_format_tool(tool, '')}, start with this dry run (--ids FILE selects calls)"
+            purpose = f"To resolve {_format_tool(tool)}, start with this dry run (--ids FILE selects calls)"
             steps.append(SuggestedCommand(purpose, f"epochfence resolve {tool_flag}{log_flags}"))
     return steps
 
@@ -221,25 +201,19 @@ def format_manual_undo_advice(count: int) -> str:
 
 def format_non_final_undo_warning(tool: str | None, call_count: int, sources: Sequence[str]) -> str:
     """Warn about successes after a compensation declared final. Possibly only the message was late, not the effect."""
-    tool_name = _format_tool(tool, "an unknown tool")
+    tool_name = _format_tool(tool)
     source_names = ", ".join(truncate(source, _MAX_NAME_CHARS) for source in sources[:_MAX_NAMES_SHOWN])
-    more = ""
-    if len(sources) > _MAX_NAMES_SHOWN:
-        more = f" and {len(sources) - _MAX_NAMES_SHOWN} more"
+    more = f" and {len(sources) - _MAX_NAMES_SHOWN} more" if len(sources) > _MAX_NAMES_SHOWN else ""
     return (
-        f"{call_count:,} call{'' if call_count == 1 else 's'} of {tool_name} had a success after the OK of the compensator "
-        f"{source_names or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the resource does not "
-        f"refuse late runs, open calls of {tool_name} with orphans=COMPENSATE"
+        f"{call_count:,} call{'' if call_count == 1 else 's'} of {tool_name} had a success after the OK of the "
+        f"compensator {source_names or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the "
+        f"resource does not refuse late runs, open calls of {tool_name} with orphans=COMPENSATE"
     )
 
 
-def _format_tool(tool: str | None, fallback: str) -> str:
-    if tool is None:
-        return fallback
-    return truncate(tool, _MAX_NAME_CHARS)
+def _format_tool(tool: str | None) -> str:
+    return "an unknown tool" if tool is None else truncate(tool, _MAX_NAME_CHARS)
 
 
 def _format_optional(value: object) -> str:
-    if value is None:
-        return "none"
-    return str(value)
+    return "none" if value is None else str(value)

@@ -40,7 +40,8 @@ def render_page(
     environment.filters.update(filters or {})
     style = _load_asset("page.css") + _load_asset(f"{name}.css") + (_load_asset("served.css") if served else "")
     script = _load_asset(f"{name}.js")
-    policy = f"default-src 'none'; style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'; base-uri 'none'; "
+    inline_sources = f"style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'"
+    policy = f"default-src 'none'; {inline_sources}; base-uri 'none'; "
     policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
     page_context = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
     # `form_values` holds the query parameters that prefill the search form.

@@ -5,7 +5,8 @@ charts are omitted, which is why the builders return iterators.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from epochfence.audit.report import Bucket, DecisionCounts, Report
@@ -61,7 +62,7 @@ def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> Iterator
     top_reasons = rejections[:_MAX_REASON_SERIES]
     for title, names, count_series in (
         ("Decisions by verdict", [str(verdict) for verdict in VERDICTS], count_by_verdict),
-        ("Rejections by reason", [*top_reasons, "others"], _make_reason_counter(top_reasons)),
+        ("Rejections by reason", [*top_reasons, "others"], partial(_count_by_reason, top_reasons)),
     ):
         counts_by_start = {bucket.start_ms: count_series(bucket.counts) for bucket in buckets}
         yield from _build_chart(title, names, [f"part-{index}" for index in range(len(names))], counts_by_start)
@@ -81,12 +82,9 @@ def build_outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -
 def build_outcome_chart(
     title: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
 ) -> Iterator[Chart]:
-    counts_by_start = {
-        start_ms: [buckets.get(start_ms, Counter())[state] for state in states] for start_ms in starts_ms
-    }
-    return _build_chart(
-        title, list(map(str, states)), [f"of-state {state.replace(' ', '-')}" for state in states], counts_by_start
-    )
+    counts = {start_ms: [buckets.get(start_ms, Counter())[state] for state in states] for start_ms in starts_ms}
+    styles = [f"of-state {state.replace(' ', '-')}" for state in states]
+    return _build_chart(title, list(map(str, states)), styles, counts)
 
 
 def _build_chart(
@@ -94,27 +92,18 @@ def _build_chart(
 ) -> Iterator[Chart]:
     """`counts_by_start` maps each bar's start time to its counts, in the order of `names` and `styles`."""
     max_total = max(map(sum, counts_by_start.values()), default=0)
+    if not max_total:
+        return
+    totals = map(sum, zip(*counts_by_start.values(), strict=True))
+    legend = [entry for entry in map(_LegendEntry._make, zip(styles, names, totals, strict=True)) if entry.total]
+    bars = []
+    for index, (start_ms, counts) in enumerate(counts_by_start.items()):
+        if any(counts):
+            tooltip = f"{format_timestamp(start_ms)}: {_format_counts(names, counts)}"
+            bars.append(_Bar(tooltip, list(_stack_segments(index, counts, styles, max_total))))
     starts_ms = list(counts_by_start)
-    if max_total:
-        totals = map(sum, zip(*counts_by_start.values(), strict=True))
-        legend = [_LegendEntry(*entry) for entry in zip(styles, names, totals, strict=True) if entry[2]]
-        bars = [
-            _Bar(
-                f"{format_timestamp(start_ms)}: {_format_counts(names, counts)}",
-                list(_stack_segments(index, counts, styles, max_total)),
-            )
-            for index, (start_ms, counts) in enumerate(counts_by_start.items())
-            if any(counts)
-        ]
-        yield Chart(
-            title,
-            max_total,
-            legend,
-            bars,
-            len(counts_by_start),
-            _HEIGHT,
-            [starts_ms[0], starts_ms[-1]][: len(counts_by_start)],
-        )
+    axis_labels_ms = [starts_ms[0], starts_ms[-1]] if len(starts_ms) > 1 else starts_ms
+    yield Chart(title, max_total, legend, bars, len(starts_ms), _HEIGHT, axis_labels_ms)
 
 
 def _stack_segments(index: int, counts: Sequence[int], styles: Sequence[str], max_total: int) -> Iterator[_Rectangle]:
@@ -134,12 +123,10 @@ def count_by_verdict(counts: DecisionCounts) -> list[int]:
     return [sum(count for (verdict, _), count in counts.items() if verdict is series) for series in VERDICTS]
 
 
-def _make_reason_counter(top_reasons: Sequence[str]) -> Callable[[DecisionCounts], list[int]]:
-    def count_series(counts: DecisionCounts) -> list[int]:
-        totals = [0] * (len(top_reasons) + 1)
-        for (verdict, reason), count in counts.items():
-            if verdict is Verdict.REJECT:
-                totals[top_reasons.index(str(reason)) if str(reason) in top_reasons else -1] += count
-        return totals
-
-    return count_series
+def _count_by_reason(top_reasons: Sequence[str], counts: DecisionCounts) -> list[int]:
+    """Count the rejections for each of `top_reasons`, followed by the total of all others."""
+    totals = [0] * (len(top_reasons) + 1)
+    for (verdict, reason), count in counts.items():
+        if verdict is Verdict.REJECT:
+            totals[top_reasons.index(reason) if reason in top_reasons else -1] += count
+    return totals

@@ -51,7 +51,7 @@ class ReportSections(NamedTuple):
 
 
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
-    flagged_count = len(report.flagged) + sum(story.is_only_flagged for story in report.escalated_before)
+    flagged_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
     return ReportSections(
         may_stand=_format_headline(report),
         advice=suggest_report_commands(report, log_options),
@@ -77,14 +77,12 @@ def _format_headline(report: Report) -> str:
 def suggest_report_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
     flagged = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
-    tools.update(story.tool for story in report.escalated_before if not story.is_only_flagged)
+    tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
     return suggest_commands(tools, report.without_undo, log_options)
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = ""
-    if report.lacks:
-        missing_suffix = f" In part: {'; '.join(report.lacks)}."
+    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
     range_suffix = format_range_suffix(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
@@ -98,9 +96,7 @@ def describe_report_range(report: Report) -> str:
 
 
 def format_range_suffix(within: TimeRange) -> str:
-    if within == TimeRange():
-        return ""
-    return f" (asked for: {format_time_range(within)})"
+    return "" if within == TimeRange() else f" (asked for: {format_time_range(within)})"
 
 
 def format_time_range(within: TimeRange) -> str:
@@ -115,9 +111,8 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     reported = len(report.reported) + len(report.flagged)
     yield Figure("reported effects", reported, "a success or error came after a final OK", is_alarm=reported > 0)
-    yield _build_alert_figure(
-        "double compensations", count_occurrences(report.double_compensations), "a compensator ran twice for one key"
-    )
+    repeats = count_occurrences(report.double_compensations)
+    yield _build_alert_figure("double compensations", repeats, "a compensator ran twice for one key")
 
     meaning = "rejected results that may mean an effect"
     if report.undone_since:
@@ -133,9 +128,8 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
     yield Figure("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")
-    yield Figure(
-        "open to commit", report.open_to_commit.count, _format_percentiles("calls", report.open_to_commit, "max")
-    )
+    meaning = _format_percentiles("calls", report.open_to_commit, "max")
+    yield Figure("open to commit", report.open_to_commit.count, meaning)
 
 
 def _build_alert_figure(name: str, count: int, meaning: str) -> Figure:
@@ -147,7 +141,8 @@ def _format_percentiles(label: str, distribution: Distribution, max_label: str =
     p99 = distribution.percentile(99)
     if p50 is None or p99 is None or distribution.max_ms is None:
         return label
-    return f"{label}: p50 {format_duration(p50)}, p99 {format_duration(p99)}, {max_label} {format_duration(distribution.max_ms)}"
+    maximum = format_duration(distribution.max_ms)
+    return f"{label}: p50 {format_duration(p50)}, p99 {format_duration(p99)}, {max_label} {maximum}"
 
 
 def _build_count_tables(report: Report) -> Iterator[CountTable]:
@@ -177,27 +172,18 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
-    yield build_list("reported at the end", caption, report.reported, _WAITING_COLUMNS, _format_waiting)._replace(
-        is_rare=True
-    )
-    yield build_list(
-        "flagged under rules 1, at the end", caption, report.flagged, _WAITING_COLUMNS, _format_waiting
-    )._replace(is_rare=True)
+    rare_lists = {"reported at the end": report.reported, "flagged under rules 1, at the end": report.flagged}
+    for title, calls in rare_lists.items():
+        yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(is_rare=True)
     caption = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."
     yield build_list("orphaned effects", caption, report.orphaned_effects, _PROBLEM_COLUMNS, _format_problem)
     caption = "A compensator ran twice for one key. It is not idempotent."
     yield build_list("double compensations", caption, report.double_compensations, _PROBLEM_COLUMNS, _format_problem)
     caption = _describe_ghost_writes(report)
-    yield build_list(
-        "ghost writes of a planner without epochs",
-        caption,
-        report.ghost_writes.calls,
-        _PROBLEM_COLUMNS,
-        _format_problem,
-    )
-    yield build_list(
-        "late results", _describe_late_results(report), report.late_results.calls, _LATE_COLUMNS, _format_late
-    )
+    title = "ghost writes of a planner without epochs"
+    yield build_list(title, caption, report.ghost_writes.calls, _PROBLEM_COLUMNS, _format_problem)
+    caption = _describe_late_results(report)
+    yield build_list("late results", caption, report.late_results.calls, _LATE_COLUMNS, _format_late)
     caption = f"{_format_percentiles('From open to commit', report.open_to_commit)}."
     yield build_list("slowest calls", caption, report.slowest, _SLOW_COLUMNS, _format_slow)
 

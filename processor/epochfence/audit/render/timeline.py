@@ -70,7 +70,7 @@ _FOOTER_HEIGHT = 16
 _LANE_WIDTH = 205
 _MIN_WIDTH = 760
 _LABEL_PADDING = 10
-_BOX_HALF_WIDTH = 108
+_BOX_WIDTH = 216
 _BOX_HEIGHT = 22
 _BOX_STYLES = {Verdict.REJECT: "box-rejected", Verdict.COMMIT: "box-committed"}
 _MAX_SOURCE_CHARS = 30
@@ -137,22 +137,15 @@ def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_Row
         style = "rejected" if moment_row.is_rejected else "said"
         arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
-        box = _DecisionBox(
-            box_style, processor_x - _BOX_HALF_WIDTH, y + 10, 2 * _BOX_HALF_WIDTH, _BOX_HEIGHT, processor_x
-        )
+        box = _DecisionBox(box_style, processor_x - _BOX_WIDTH // 2, y + 10, _BOX_WIDTH, _BOX_HEIGHT, processor_x)
         dispatch = moment.decision.dispatch
         dispatch_arrow = None
         height = _ROW_HEIGHT
         if dispatch is not None:
             label = f"{dispatch.action} {truncate(dispatch.tool, _MAX_TOOL_CHARS)} (epoch {dispatch.epoch})"
-            dispatch_arrow = _layout_arrow(
-                "released",
-                processor_x,
-                x_by_lane[get_dispatch_receiver(moment)],
-                top + _ROW_HEIGHT + 14,
-                label,
-                crossed=False,
-            )
+            receiver_x = x_by_lane[get_dispatch_receiver(moment)]
+            dispatch_y = top + _ROW_HEIGHT + 14
+            dispatch_arrow = _layout_arrow("released", processor_x, receiver_x, dispatch_y, label, crossed=False)
             height += _DISPATCH_HEIGHT
         yield _RowLayout(moment_row, top, height, arrow, box, dispatch_arrow)
         top += height
@@ -195,9 +188,7 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
             style = "none"
         else:
             style = _choose_band_style(row.words.moment, current)
-            suffix = ""
-            if len(incarnations) > 1:
-                suffix = f", incarnation {decision.incarnation}"
+            suffix = f", incarnation {decision.incarnation}" if len(incarnations) > 1 else ""
             name = f"epoch {decision.live_epoch}{suffix}"
         if current is None:
             current = _Band(name, style, row.top, row.top)
@@ -213,11 +204,7 @@ def _choose_band_style(moment: Moment, previous: _Band | None) -> str:
     """Return the CSS class for an epoch, depending on whether it runs the tool or a compensation."""
     decision = moment.decision
     if decision.dispatch is not None:
-        if decision.dispatch.action is Action.CALL:
-            return "call"
-        return "compensation"
-    if decision.status is Status.CANCELLED:
-        return "none"
-    if previous is None:
+        return "call" if decision.dispatch.action is Action.CALL else "compensation"
+    if decision.status is Status.CANCELLED or previous is None:
         return "none"
     return previous.style

@@ -195,6 +195,4 @@ class CallInvariantChecker:
 
 def _to_logged_dispatch(decision: Decision, offset: int, timestamp_ms: int) -> _LoggedDispatch | None:
     dispatch = decision.dispatch
-    if dispatch is None:
-        return None
-    return _LoggedDispatch(dispatch.action, dispatch.epoch, offset, timestamp_ms)
+    return None if dispatch is None else _LoggedDispatch(dispatch.action, dispatch.epoch, offset, timestamp_ms)

@@ -53,9 +53,8 @@ def describe_difference(name: str, logged: object, computed: object) -> FieldDif
     """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
     logged_text = format_field_value(name, logged)
     computed_text = format_field_value(name, computed)
-    return FieldDifference(
-        name, logged_text, f"other {computed_text}" if logged_text == computed_text else computed_text
-    )
+    prefix = "other " if logged_text == computed_text else ""
+    return FieldDifference(name, logged_text, prefix + computed_text)
 
 
 def format_field_value(name: str, value: Any) -> str:
@@ -64,15 +63,11 @@ def format_field_value(name: str, value: Any) -> str:
         return "null"
     if isinstance(value, bytes):
         is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
-        if is_hash:
-            return value.hex()
-        return f"{len(value)} bytes"
+        return value.hex() if is_hash else f"{len(value)} bytes"
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
     text = str(value)
-    if len(text) <= _MAX_VALUE_CHARS:
-        return text
-    return f"{text[:_MAX_VALUE_CHARS]}…"
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]}…"
 
 
 # ---- findings ---------------------------------------------------------------------------------------------------
@@ -149,12 +144,8 @@ class Finding(NamedTuple):
     def __str__(self) -> str:
         offset = "" if self.offset is None else f"@{self.offset}"
         seq = "" if self.seq is None else f"seq {self.seq}"
-        call = ""
-        if self.call_id is not None:
-            call = f"call {self.call_id!r}"
-        context = ""
-        if seq or call:
-            context = f" ({', '.join(filter(None, (call, seq)))})"
+        call = "" if self.call_id is None else f"call {self.call_id!r}"
+        context = f" ({', '.join(filter(None, (call, seq)))})" if seq or call else ""
         return f"{self.kind} {self.topic}[{self.partition}]{offset}{context}: {self.detail}"
 
 
@@ -400,30 +391,14 @@ class FindingReporter:
     ) -> None:
         """Report a fault in a record of `decisions`, or in the whole topic."""
         topic = self._topic_metadata.decisions_topic
-        if decision is None:
-            call_id = None
-            seq = None
-        else:
-            call_id = decision.call_id
-            seq = decision.seq
+        call_id = None if decision is None else decision.call_id
+        seq = None if decision is None else decision.seq
         self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
 
     def report_table(
         self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
     ) -> None:
         """Report a fault in the epoch table."""
-        values: tuple[str | None, str | None, str | None] = (None, None, None)
-        if field is not None:
-            values = describe_difference(field, logged, computed)
-        self._proof.add(
-            Finding(
-                FindingKind.TABLE,
-                self._topic_metadata.table_topic,
-                self._partition,
-                None,
-                call_id,
-                detail,
-                None,
-                *values,
-            )
-        )
+        topic = self._topic_metadata.table_topic
+        diff = {} if field is None else describe_difference(field, logged, computed)._asdict()
+        self._proof.add(Finding(FindingKind.TABLE, topic, self._partition, None, call_id, detail, **diff))

@@ -68,9 +68,7 @@ class DiskDict(MutableMapping[Key, Value]):
 
 
 def create_mapping(on_disk: bool) -> MutableMapping[Any, Any]:
-    if on_disk:
-        return DiskDict[str, Any]()
-    return {}
+    return DiskDict[str, Any]() if on_disk else {}
 
 
 class ReplayedCalls(Mapping[str, CallRecord]):
@@ -91,16 +89,12 @@ class ReplayedCalls(Mapping[str, CallRecord]):
             partition.attach_closed_store(self)
 
     def _execute(self, statement: str, *values: object) -> Iterator[Any]:
-        if self._db is None:
-            return iter(())
-        return self._db.execute(statement, values)
+        return iter(()) if self._db is None else self._db.execute(statement, values)
 
     def get_record(self, call_id: str) -> CallRecord | None:
         """Load a closed call from disk, or return None."""
         rows = list(self._execute("SELECT value FROM closed WHERE key = ?", call_id.encode()))
-        if not rows:
-            return None
-        return self._decoder.decode_record(rows[0][0])
+        return self._decoder.decode_record(rows[0][0]) if rows else None
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) for the stored calls that closed before `before_ms`, oldest first."""

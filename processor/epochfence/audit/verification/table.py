@@ -69,9 +69,7 @@ class TableChecker:
 
     @property
     def checkpoint_seq(self) -> int | None:
-        if self._checkpoint is None:
-            return None
-        return self._checkpoint.seq
+        return None if self._checkpoint is None else self._checkpoint.seq
 
     def is_behind(self, last_seq: int) -> bool:
         """Whether the table is further behind `last_seq` than allowed."""
@@ -95,10 +93,8 @@ class TableChecker:
         """
         self.compared = True
         if expected_checkpoint is not None and self._checkpoint != expected_checkpoint:
-            detail = "its checkpoint is not that of the decision with the same seq"
-            self._report(
-                None, detail, *find_first_difference(_CHECKPOINT_FIELDS, self._checkpoint, expected_checkpoint)
-            )
+            diff = find_first_difference(_CHECKPOINT_FIELDS, self._checkpoint, expected_checkpoint)
+            self._report(None, "its checkpoint is not that of the decision with the same seq", *diff)
         compared_count = 0
         for key, value in self._value_by_key.items():
             call_id = key.decode("utf-8", "replace")
@@ -127,7 +123,6 @@ class TableChecker:
             self._report(call_id, "the table has a call that the fold does not have", "call_id", call_id, None)
         elif record != replayed:
             name = next(name for name in _RECORD_FIELDS if getattr(record, name) != getattr(replayed, name))
-            self._report(
-                call_id, "the table differs from the fold", name, getattr(record, name), getattr(replayed, name)
-            )
+            detail = "the table differs from the fold"
+            self._report(call_id, detail, name, getattr(record, name), getattr(replayed, name))
         return True

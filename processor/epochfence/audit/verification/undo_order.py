@@ -47,10 +47,9 @@ class UndoCallCollector:
         if decision.verdict is Verdict.OPEN and type(event) is ToolCall:
             order = parse_undo_order(event.labels)
             if order is not None:
-                self._open_by_id[call_id] = UndoCall(
-                    call_id, self._partition, offset, decision.seq, order, timestamp_ms, timestamp_ms
-                )
-                self._collected.append(self._open_by_id[call_id])
+                undo = UndoCall(call_id, self._partition, offset, decision.seq, order, timestamp_ms, timestamp_ms)
+                self._open_by_id[call_id] = undo
+                self._collected.append(undo)
         elif call_id in self._open_by_id:
             self._open_by_id[call_id].open_until_ms = timestamp_ms
             if decision.verdict is Verdict.COMMIT or decision.verdict is Verdict.ESCALATE:

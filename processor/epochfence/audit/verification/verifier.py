@@ -88,7 +88,6 @@ from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.wire.codec import EventDecoder, OutputDecoder, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-
 _DECISION_FIELDS: Final = tuple(field.name for field in fields(Decision))
 _COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
 
@@ -140,9 +139,7 @@ class InputVerifier:
         """Return the decision's input (or None), and whether the input is lost rather than already consumed."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)
-        expected_offset = 0
-        if topic_index is not None:
-            expected_offset = self._matcher.inputs.next_offsets[topic_index]
+        expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
         status, fold_input, skipped = self._matcher.match(decision)
         self.report_undecided(skipped)
         if status is InputStatus.WRONG_TOPIC_PARTITION:
