@@ -74,9 +74,9 @@ def render_report(
 
 
 def _render_unresolved_effects(sections: ReportSections) -> Iterator[ReportPart]:
-    if not sections.may_stand:
+    if not sections.headline:
         return
-    yield from wrap(sections.may_stand, get_output_width())
+    yield from wrap(sections.headline, get_output_width())
     for advice in sections.advice:
         yield from wrap(f"{advice.when}:", get_output_width())
         yield no_wrap(f"  {advice.command}")
@@ -119,7 +119,7 @@ def _render_cause_groups(groups: Sequence[Group], source_options: str) -> Iterat
 def _build_statistics_table(figures: Iterable[Figure]) -> Table:
     table = _create_table(Column("", CellKind.TEXT), Column("count"), Column("", CellKind.TEXT))
     for figure in figures:
-        table.add_row(figure.name, Text(f"{figure.number:,}", "bold red" if figure.is_alarm else ""), figure.meaning)
+        table.add_row(figure.name, Text(f"{figure.number:,}", "bold red" if figure.is_alert else ""), figure.meaning)
     return table
 
 

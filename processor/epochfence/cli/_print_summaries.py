@@ -46,7 +46,7 @@ def print_summaries(
 def render_fields(summary: Story, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:
     """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     max_width = _DETAILED_BODY_WIDTH if detailed else _BRIEF_BODY_WIDTH
-    for name, value, kind in iter_summary_fields(summary, whole=detailed, conversation=show_conversation):
+    for name, value, kind in iter_summary_fields(summary, detailed=detailed, conversation=show_conversation):
         text = truncate(format_body(value)[: max_width + 1], max_width) if kind is FieldKind.BODY else value
         if text:
             yield _render_field(name, text)

@@ -60,7 +60,7 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
     event = row.moment
     decision = row.moment.decision
     yield Text("")
-    yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.passed_ms:+,} ms", "bold")
+    yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
     source = ""
     if event.source:
         source = f", calls itself {truncate(event.source, _MAX_SENDER_WIDTH)}"

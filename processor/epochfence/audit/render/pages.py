@@ -75,7 +75,7 @@ def _get_environment() -> Environment:
         trim_blocks=True,
         undefined=StrictUndefined,
     )
-    environment.globals.update(states=list(State), max_rows=_MAX_ROWS, story_fields=iter_summary_fields)
+    environment.globals.update(states=list(State), max_rows=_MAX_ROWS, summary_fields=iter_summary_fields)
     environment.filters.update(
         age=_format_age,
         as_text=bodies.format_body,
@@ -84,11 +84,11 @@ def _get_environment() -> Environment:
         duration=format_duration,
         lines=_format_body_lines,
         next_steps=commands.suggest_commands,
-        released=format_dispatch,
-        roughly=sentences.format_rounded_duration,
-        shortened=truncate,
+        dispatch_text=format_dispatch,
+        rounded_duration=sentences.format_rounded_duration,
+        ellipsize=truncate,
         thousands="{:,}".format,
-        when=format_timestamp,
+        timestamp=format_timestamp,
     )
     return environment
 

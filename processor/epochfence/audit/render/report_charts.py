@@ -39,22 +39,18 @@ class _Rectangle(NamedTuple):
 
 
 class _Bar(NamedTuple):
-    """A bar's tooltip (`told`) and segments."""
-
-    told: str
+    tooltip: str
     boxes: list[_Rectangle]
 
 
 class Chart(NamedTuple):
-    """`about` is the title, `highest` the y-axis maximum, `keys` the legend, and `ends_ms` the x-axis labels."""
-
-    about: str
-    highest: int
-    keys: list[_LegendEntry]
+    title: str
+    max_total: int
+    legend: list[_LegendEntry]
     bars: list[_Bar]
     width: int
     height: int
-    ends_ms: list[int]
+    axis_labels_ms: list[int]
 
 
 def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:

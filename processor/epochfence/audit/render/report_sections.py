@@ -37,8 +37,8 @@ _SLOW_COLUMNS = (Column("epochs"), Column("open to commit"))
 
 
 class ReportSections(NamedTuple):
-    may_stand: str
-    """The headline about calls whose effect may still exist. Empty if there are none."""
+    headline: str
+    """Counts the calls whose effect may still exist. Empty if there are none."""
     advice: list[SuggestedCommand]
     flagged: str
     """The advice for the calls that no command can undo. Empty if there are none."""
@@ -53,7 +53,7 @@ class ReportSections(NamedTuple):
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
     flagged_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
     return ReportSections(
-        may_stand=_format_headline(report),
+        headline=_format_headline(report),
         advice=suggest_report_commands(report, log_options),
         flagged=format_manual_undo_advice(flagged_count) if flagged_count else "",
         not_final=[format_non_final_undo_warning(*entry) for entry in report.not_final],
@@ -110,7 +110,7 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     yield _build_alert_figure("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     reported = len(report.reported) + len(report.flagged)
-    yield Figure("reported effects", reported, "a success or error came after a final OK", is_alarm=reported > 0)
+    yield Figure("reported effects", reported, "a success or error came after a final OK", is_alert=reported > 0)
     repeats = count_occurrences(report.double_compensations)
     yield _build_alert_figure("double compensations", repeats, "a compensator ran twice for one key")
 
@@ -133,7 +133,7 @@ def _build_figures(report: Report) -> Iterator[Figure]:
 
 
 def _build_alert_figure(name: str, count: int, meaning: str) -> Figure:
-    return Figure(name, count, meaning, is_alarm=count > 0, tile=name)
+    return Figure(name, count, meaning, is_alert=count > 0, tile=name)
 
 
 def _format_percentiles(label: str, distribution: Distribution, max_label: str = "at most") -> str:
@@ -174,7 +174,7 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     caption = "A success or error came after a final OK."
     rare_lists = {"reported at the end": report.reported, "flagged under rules 1, at the end": report.flagged}
     for title, calls in rare_lists.items():
-        yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(is_rare=True)
+        yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(hide_if_empty=True)
     caption = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."
     yield build_list("orphaned effects", caption, report.orphaned_effects, _PROBLEM_COLUMNS, _format_problem)
     caption = "A compensator ran twice for one key. It is not idempotent."

@@ -37,14 +37,14 @@ class CallRow(NamedTuple):
 
 
 class CallList(NamedTuple):
-    """A table with the first rows of `total` calls, captioned by `about`. With `is_rare`, HTML omits it if empty."""
+    """A table with the first rows of `total` calls. `hide_if_empty` applies only to HTML."""
 
     title: str
-    about: str
+    caption: str
     columns: Sequence[Column]
     rows: Sequence[CallRow]
     total: int
-    is_rare: bool = False
+    hide_if_empty: bool = False
 
 
 class Figure(NamedTuple):
@@ -53,17 +53,17 @@ class Figure(NamedTuple):
     name: str
     number: int
     meaning: str
-    is_alarm: bool = False
+    is_alert: bool = False
     tile: str | None = None
 
 
 class CountTable(NamedTuple):
-    """A table of (label, count) rows. `name` is the header of the label column, and `about` the caption."""
+    """A table of (label, count) rows. `name` is the header of the label column."""
 
     title: str
     name: str
     rows: Sequence[tuple[str, int]]
-    about: str = ""
+    caption: str = ""
 
 
 class FieldKind(StrEnum):
@@ -83,9 +83,9 @@ class SummaryField(NamedTuple):
     kind: FieldKind = FieldKind.TEXT
 
 
-def iter_summary_fields(summary: Story, *, whole: bool = False, conversation: bool = True) -> Iterator[SummaryField]:
-    """Yield the non-empty details of a call's summary. `whole` adds those shown only in a single-call view."""
-    if whole and summary.tool:
+def iter_summary_fields(summary: Story, *, detailed: bool = False, conversation: bool = True) -> Iterator[SummaryField]:
+    """Yield the non-empty details of a call's summary. `detailed` adds those shown only in a single-call view."""
+    if detailed and summary.tool:
         yield SummaryField("tool", summary.tool)
     if conversation and summary.conversation:
         yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
@@ -93,7 +93,7 @@ def iter_summary_fields(summary: Story, *, whole: bool = False, conversation: bo
         yield SummaryField("inside", summary.outer, FieldKind.CALL)
     if summary.undo_call_id:
         yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
-    if whole and summary.undoes:
+    if detailed and summary.undoes:
         yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
     if labels := format_labels(summary):
         yield SummaryField("labels", labels)
@@ -101,7 +101,7 @@ def iter_summary_fields(summary: Story, *, whole: bool = False, conversation: bo
         yield SummaryField("arguments", get_call_arguments(summary), FieldKind.BODY)
     if summary.answer:
         yield SummaryField("answer", get_call_result(summary), FieldKind.BODY)
-    if whole and summary.idempotency_key:
+    if detailed and summary.idempotency_key:
         yield SummaryField("key", summary.idempotency_key)
     if uuid := summary.uuid:
         yield SummaryField("uuid", uuid)

@@ -110,14 +110,12 @@ class _DecisionBox(NamedTuple):
 
 
 class _RowLayout(NamedTuple):
-    """One row: its texts (`words`), event arrow, decision box and dispatch arrow (`released`)."""
-
-    words: MomentRow
+    content: MomentRow
     top: int
     height: int
     arrow: _Arrow
     box: _DecisionBox
-    released: _Arrow | None
+    dispatch_arrow: _Arrow | None
 
 
 class _Band(NamedTuple):
@@ -179,15 +177,15 @@ def _layout_lanes(timeline: Timeline) -> dict[str, int]:
 def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
     """A band for each series of decisions with the same live epoch. A new epoch begins at the decision's box."""
     current: _Band | None = None
-    incarnations = {row.words.moment.decision.incarnation for row in rows} - {None}
+    incarnations = {row.content.moment.decision.incarnation for row in rows} - {None}
     for row in rows:
-        decision = row.words.moment.decision
+        decision = row.content.moment.decision
         middle_y = row.top + _ROW_HEIGHT // 2
         if decision.status is None:
             name = ""
             style = "none"
         else:
-            style = _choose_band_style(row.words.moment, current)
+            style = _choose_band_style(row.content.moment, current)
             suffix = f", incarnation {decision.incarnation}" if len(incarnations) > 1 else ""
             name = f"epoch {decision.live_epoch}{suffix}"
         if current is None:

@@ -14,7 +14,7 @@ class MomentRow(NamedTuple):
     """The display text for a `Moment`: one event and the processor's decision on it."""
 
     moment: Moment
-    passed_ms: int
+    elapsed_ms: int
     """Time elapsed since the timeline's first event."""
     event: str
     """The type, outcome and fence token, such as `RESULT SUCCESS under (1042, 1)`."""
@@ -33,7 +33,7 @@ def _build_row(moment: Moment, start_ms: int) -> MomentRow:
     decision = moment.decision
     return MomentRow(
         moment,
-        passed_ms=decision.input.timestamp_ms - start_ms,
+        elapsed_ms=decision.input.timestamp_ms - start_ms,
         event=moment.said if moment.token == "none" else f"{moment.said} under {moment.token}",
         verdict=format_verdict(decision.verdict, decision.reason),
         sentence=explain_decision(decision),

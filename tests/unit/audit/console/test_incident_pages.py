@@ -181,7 +181,7 @@ def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
         buckets[9 * HOUR_MS + minute * MINUTE_MS][State.NEEDS_A_PERSON] = 3
     day, outage = build_time_charts(buckets, MINUTE_MS, 0, DAY_MS)
     assert [tick.text for tick in day.ticks] == ["06:00", "12:00", "18:00"]
-    assert [outage.chart.bars[end].told for end in (0, -1)] == [
+    assert [outage.chart.bars[end].tooltip for end in (0, -1)] == [
         "1970-01-01 09:00:00.000 UTC: needs a person 3",
         "1970-01-01 09:11:00.000 UTC: needs a person 3",
     ]
@@ -191,4 +191,4 @@ def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
 
 def test_the_chart_goes_on_until_now_although_no_call_has_come_since():
     (drawn,) = build_time_charts({0: Counter({State.DONE: 1})}, 1_000, 0, HOUR_MS)
-    assert drawn.chart.ends_ms == [0, HOUR_MS]
+    assert drawn.chart.axis_labels_ms == [0, HOUR_MS]
