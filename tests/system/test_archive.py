@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.audit import export_files, open_export
+from epochfence.audit import export_files, make_report, open_export
 from epochfence.audit.archive import FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
@@ -363,3 +363,11 @@ def test_the_use_of_a_key_outlives_its_archived_call(path, tmp_path):
     with Fence.start([pay], connection=f"file:{path}") as fence:
         pay(7)
         assert ("same key" in str(fence.undo_blocking("key/pay/7")), undone) == (True, [])
+
+
+def test_a_report_names_the_log_file_after_archiving(path, tmp_path):
+    with FastLog(path, 100) as log:
+        log.calls(OLD, 10, 10)
+        log.now_ms += 95 * DAY_MS
+        log.archive(tmp_path / "archive", 90)
+    assert make_report(whole(path)).log_name == path.name

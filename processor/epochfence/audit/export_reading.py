@@ -431,6 +431,11 @@ def attach_archive(source_log: Archive) -> Archive:
     return LogWithArchive(source_log, segments)
 
 
+def get_live_log(source_log: Archive) -> Archive:
+    """Return the log without the archived records that `attach_archive` has joined to it."""
+    return source_log.log if isinstance(source_log, LogWithArchive) else source_log
+
+
 def open_cluster(settings: Settings | None = None) -> Archive:
     """Open the configured Kafka cluster or log file for reading, including its archived records.
 

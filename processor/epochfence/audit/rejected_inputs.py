@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, ClusterSource, read_records_at, read_sealed
-from epochfence.audit.export_reading import LogWithArchive
+from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
@@ -44,12 +44,8 @@ class RejectedInput(NamedTuple):
     decision: Decision | None
 
 
-def _get_live_log(log: Archive) -> Archive:
-    return log.log if isinstance(log, LogWithArchive) else log
-
-
 def fetch_strays(log: Archive) -> list[StrayRecords]:
-    live_log = _get_live_log(log)
+    live_log = get_live_log(log)
     return live_log.fetch_stray_records() if isinstance(live_log, ClusterSource) else []
 
 
@@ -57,7 +53,7 @@ def fetch_offset_ranges(log: Archive, within: TimeRange = ALL_TIME) -> OffsetRan
     """Map a time range to offsets, capped at the last stable offset so that open transactions do not block reads."""
     histories = {(log.facts.decisions_topic, partition): log.partition(partition) for partition in log.partitions}
     for topic, partition, _ in fetch_strays(log):
-        histories[topic, partition] = _get_live_log(log).partition(partition)
+        histories[topic, partition] = get_live_log(log).partition(partition)
     ranges = {}
     for (topic, partition), history in histories.items():
         start, end = fetch_offset_bounds(history, topic, within)
@@ -75,7 +71,7 @@ def read_rejected(log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]
     """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
     for (topic, partition), bounds in ranges.items():
         if topic != log.facts.decisions_topic:
-            yield from _read_strays(_get_live_log(log), topic, partition, bounds)
+            yield from _read_strays(get_live_log(log), topic, partition, bounds)
             continue
         decisions = _read_sender_faults(log, partition, bounds)
         while batch := list(islice(decisions, _BATCH_SIZE)):

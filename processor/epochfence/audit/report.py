@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, Decided, FileSource, describe_missing_data, read_decisions
 from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
+from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.decisions import Decision
@@ -484,7 +485,8 @@ def make_report(
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
     report = Report(archive.prefix, partition_ids, within.checked())
     report.lacks = describe_missing_data(archive, partition_ids, within)
-    report.file_name = archive.path.name if isinstance(archive, FileSource) else None
+    live_log = get_live_log(archive)
+    report.file_name = live_log.path.name if isinstance(live_log, FileSource) else None
     report.has_all_partitions = len(set(partition_ids)) == archive.facts.partition_count
     tallies = [_PartitionTally(report, partition) for partition in partition_ids]
     with CallIndex() as call_index:
