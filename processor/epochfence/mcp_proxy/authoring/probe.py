@@ -32,7 +32,14 @@ from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, parse_message, to_line
+from epochfence.mcp_proxy.transport.messages import (
+    RpcMessage,
+    ServerResponse,
+    UpstreamServer,
+    build_request,
+    parse_message,
+    to_line,
+)
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
@@ -269,9 +276,7 @@ class McpProbe:
             if session.sender_meta:
                 params["_meta"] = session.sender_meta
             while server.should_hold_next:  # on a busy machine the short deadline may pass before the call starts
-                await session.handle_client_line(
-                    to_line({"jsonrpc": "2.0", "id": _REQUEST_ID, "method": "tools/call", "params": params})
-                )
+                await session.handle_client_line(to_line(build_request(_REQUEST_ID, "tools/call", params)))
                 while (response := await client_inbox.get()).get("id") != _REQUEST_ID:
                     pass
                 self._report_step("client", f"is told: {get_result_text(response['result'])}")

@@ -26,7 +26,7 @@ from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, fetch_old_state, select_undo
 from epochfence.mcp_proxy.fence.undo_tool_calls import LocalRequestState
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, build_response, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
@@ -182,7 +182,7 @@ class ProxiedCall(ABC):
         """Encode another request's response, or a task's result, under this request's id."""
         if "result" in response:
             return model_messages.encode_result_response(self.request, response["result"], self.session.sender_meta)
-        return to_line({"jsonrpc": "2.0", "id": self.request["id"], "error": response.get("error")})
+        return to_line(build_response(self.request["id"], error=response.get("error")))
 
     def encode_server_response(self) -> bytes:
         """Return the server's original line. A task's result has no id, so it is re-encoded with this request's."""

@@ -11,7 +11,7 @@ from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS
 from epochfence.mcp_proxy.json_paths import get_result_text
-from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, build_response, to_line
 
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
@@ -121,4 +121,4 @@ def encode_result_response(request: RpcMessage, result: dict[str, Any], sender_m
     """Encode a JSON-RPC response. `sender_meta` is non-empty only for clients of MCP 2026-07-28."""
     if sender_meta:
         result = {"resultType": "complete", **result}
-    return to_line({"jsonrpc": "2.0", "id": request["id"], "result": result})
+    return to_line(build_response(request["id"], result=result))

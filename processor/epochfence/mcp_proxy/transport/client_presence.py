@@ -10,7 +10,7 @@ internal notifications, which are never forwarded to the server.
 
 from typing import Final
 
-from epochfence.mcp_proxy.transport.messages import RpcMessage, normalize_id
+from epochfence.mcp_proxy.transport.messages import RpcMessage, build_notification, normalize_id
 
 STREAM_METHOD: Final = "epochfence/stream"
 PRESENCE_METHOD: Final = "epochfence/presence"
@@ -20,12 +20,12 @@ TURN_WINDOW_S: Final = 1.0
 
 def build_stream_notification(request_id: object, *, is_open: bool) -> RpcMessage:
     """Build the notification that a request's response stream was dropped or resumed."""
-    return {"jsonrpc": "2.0", "method": STREAM_METHOD, "params": {"requestId": request_id, "is_open": is_open}}
+    return build_notification(STREAM_METHOD, {"requestId": request_id, "is_open": is_open})
 
 
 def build_presence_notification(*, is_disconnected: bool) -> RpcMessage:
     """Build the notification that a client appears to have disconnected, or has reconnected."""
-    return {"jsonrpc": "2.0", "method": PRESENCE_METHOD, "params": {"is_away": is_disconnected}}
+    return build_notification(PRESENCE_METHOD, {"is_away": is_disconnected})
 
 
 class ClientPresence:

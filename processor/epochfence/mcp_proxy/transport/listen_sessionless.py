@@ -35,6 +35,8 @@ from epochfence.mcp_proxy.transport.messages import (
     PARSE_ERROR,
     TRANSPORT_ERROR,
     RpcMessage,
+    build_notification,
+    build_request,
     build_rpc_error,
     extract_sender_meta,
     get_name_parameter,
@@ -184,7 +186,7 @@ class _SharedConnection:
             self._last_active_s = time.monotonic()
             if not has_response:
                 params = {"requestId": server_id}
-                await connection.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params})
+                await connection.send(build_notification("notifications/cancelled", params))
 
     async def check_param_headers(self, request: RpcMessage, headers: Any) -> InboundLadderRejection | None:
         """Check a tool call's `Mcp-Param-*` headers against the arguments they mirror. Return None if they match."""
@@ -213,7 +215,7 @@ class _SharedConnection:
         schemas: dict[str, Any] = {}
         params: dict[str, Any] = {"_meta": meta}
         for _ in range(MAX_TOOL_PAGES):
-            request = {"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params}
+            request = build_request(0, "tools/list", params)
             received = [message async for message in self.stream_request(request)]
             # The last message is the response.
             result = get_object(received[-1] or {}, "result")

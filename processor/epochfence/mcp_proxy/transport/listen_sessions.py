@@ -34,6 +34,7 @@ from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     TRANSPORT_ERROR,
     RpcMessage,
+    build_notification,
     build_rpc_error,
     get_object,
 )
@@ -218,7 +219,7 @@ class _HttpSession:
                 return False
             if self.user.authorization is not None:
                 params = {"authorization": user.authorization}
-                await self._connection.send({"jsonrpc": "2.0", "method": TOKEN_UPDATE_METHOD, "params": params})
+                await self._connection.send(build_notification(TOKEN_UPDATE_METHOD, params))
             elif not await self._reconnect_as(user):
                 return False
             self.user = user
@@ -241,7 +242,7 @@ class _HttpSession:
                     (message async for message in connection.messages() if "method" not in message), {}
                 )
                 if "result" in response and self.close_reason is None and not self.transport.is_terminated:
-                    await connection.send({"jsonrpc": "2.0", "method": "notifications/initialized"})
+                    await connection.send(build_notification("notifications/initialized"))
                     connection, self._connection = self._connection, connection  # the old connection is closed below
                     has_reconnected = True
         if connection is not None:

@@ -12,9 +12,10 @@ from typing import Any, Final
 from urllib.parse import urljoin, urlsplit
 
 from epochfence.errors import extra
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.listen_connection import HttpUser, error_response, json_response
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
-from epochfence.mcp_proxy.transport.messages import PROXY_CLIENT_INFO, SENDER_KEYS, TRANSPORT_ERROR, build_rpc_error
+from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest
 from epochfence.mcp_proxy.transport.url_exchange import get_ssl_context
 from epochfence.system.bounded_dict import BoundedDict
@@ -30,14 +31,8 @@ _TOKEN_CACHE_SIZE = 10_000
 _REQUEST_TIMEOUT_S = 30.0
 _METADATA_PARAMETER: Final = re.compile(r'resource_metadata\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
 _ACCEPT_HEADER: Final = {"Accept": "application/json, text/event-stream"}
-_LIST_TOOLS_REQUEST: Final = {
-    "method": "tools/list",
-    "params": {"_meta": dict(zip(SENDER_KEYS, ("2026-07-28", {}, PROXY_CLIENT_INFO), strict=True))},
-}
-_INITIALIZE_REQUEST: Final = {
-    "method": "initialize",
-    "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO},
-}
+_LIST_TOOLS_REQUEST: Final = rpc.build_request(1, "tools/list", {"_meta": rpc.PROXY_SENDER_META})
+_INITIALIZE_REQUEST: Final = rpc.build_request(1, "initialize", rpc.PROXY_INITIALIZE_PARAMS)
 
 
 class UpstreamAuthenticator:
@@ -113,9 +108,7 @@ class UpstreamAuthenticator:
         self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
     ) -> httpx2.Response:
         """POST a request and record any OAuth metadata URL in the response. The body is not read."""
-        async with http.stream(
-            "POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=headers
-        ) as response:
+        async with http.stream("POST", self.url, json=request, headers=headers) as response:
             self._record_metadata_url(response.headers.get("www-authenticate", ""))
             return response
 

@@ -25,6 +25,8 @@ VERSION_KEY: Final = "io.modelcontextprotocol/protocolVersion"
 """The `_meta` key present in every request of MCP 2026-07-28, which has no `initialize` handshake."""
 SENDER_KEYS: Final = (VERSION_KEY, "io.modelcontextprotocol/clientCapabilities", "io.modelcontextprotocol/clientInfo")
 """The `_meta` keys that describe the client in MCP 2026-07-28."""
+PROXY_SENDER_META: Final = dict(zip(SENDER_KEYS, ("2026-07-28", {}, PROXY_CLIENT_INFO), strict=True))
+PROXY_INITIALIZE_PARAMS: Final = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO}
 RELATED_REQUEST_KEY: Final = "epochfence/request"
 """An internal `_meta` key that tells the HTTP listener which request a log message belongs to."""
 TRANSPORT_ERROR: Final = -32000
@@ -69,11 +71,24 @@ class TransportFault(StrEnum):
     """The request may have run."""
 
 
+def build_request(request_id: object, method: str, params: dict[str, Any]) -> RpcMessage:
+    return {"jsonrpc": "2.0", "id": request_id, "method": method, "params": params}
+
+
+def build_notification(method: str, params: dict[str, Any] | None = None) -> RpcMessage:
+    notification = {"jsonrpc": "2.0", "method": method}
+    return notification if params is None else {**notification, "params": params}
+
+
+def build_response(request_id: object, **result_or_error: object) -> RpcMessage:
+    return {"jsonrpc": "2.0", "id": request_id, **result_or_error}
+
+
 def build_fault_error(
     request_id: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
 ) -> dict[str, Any]:
     error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
-    return {"jsonrpc": "2.0", "id": request_id, "error": error}
+    return build_response(request_id, error=error)
 
 
 def get_transport_fault(message: dict[str, Any]) -> TransportFault | None:
@@ -109,7 +124,7 @@ def to_line(message: object) -> bytes:
 
 
 def build_rpc_error(request_id: object, code: int, message: str) -> RpcMessage:
-    return {"jsonrpc": "2.0", "id": request_id, "error": {"code": code, "message": message}}
+    return build_response(request_id, error={"code": code, "message": message})
 
 
 def parse_message(line: bytes) -> RpcMessage | None:

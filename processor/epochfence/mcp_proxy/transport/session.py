@@ -34,6 +34,9 @@ from epochfence.mcp_proxy.transport.messages import (
     ServerResponse,
     TransportFault,
     UpstreamServer,
+    build_notification,
+    build_request,
+    build_response,
     build_rpc_error,
     extract_sender_meta,
     get_object,
@@ -471,7 +474,7 @@ class Session:
                 result = {"resultType": "complete"}
             else:
                 result = await task.fetch_client_state()
-            await self.send_to_client(to_line({"jsonrpc": "2.0", "id": request_id, "result": result}))
+            await self.send_to_client(to_line(build_response(request_id, result=result)))
         except (EpochfenceError, TimeoutError, ServerGoneError):
             await self.send_to_client(
                 to_line(build_rpc_error(request_id, TRANSPORT_ERROR, "the fence does not answer: ask again"))
@@ -575,7 +578,7 @@ class Session:
         if self._write_to_client is not None:
             self._server_requests.add(request_id)
         elif request["method"] == "ping":
-            self._background.spawn(self._server.send(to_line({"jsonrpc": "2.0", "id": request_id, "result": {}})))
+            self._background.spawn(self._server.send(to_line(build_response(request_id, result={}))))
         else:
             self._background.spawn(
                 self._server.send(to_line(build_rpc_error(request_id, METHOD_NOT_FOUND, "the client has gone")))
@@ -695,7 +698,7 @@ class Session:
         if self.sender_meta:
             params = params | {"_meta": self.sender_meta}
         request_id = f"{PROXY_ID_PREFIX}{self._proxy_request_count}"
-        response = await self.request({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
+        response = await self.request(build_request(request_id, method, params))
         if get_transport_fault(response.message) is TransportFault.SIGN_IN:
             raise SignInNeededError(response.message["error"].get("message"))
         return response
@@ -714,7 +717,7 @@ class Session:
         params = {"protocolVersion": version, "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO}
         response = await self.send_proxy_request("initialize", params)
         if "error" not in response.message:
-            await self._server.send(to_line({"jsonrpc": "2.0", "method": "notifications/initialized"}))
+            await self._server.send(to_line(build_notification("notifications/initialized")))
         elif not await self._try_sessionless_protocol():
             raise EpochfenceError(
                 f"the server refuses a session: {get_object(response.message, 'error').get('message')}"

@@ -29,6 +29,7 @@ from epochfence.mcp_proxy.transport.messages import (
     RpcMessage,
     TransportFault,
     build_fault_error,
+    build_notification,
     build_rpc_error,
     format_size_error,
     get_object,
@@ -77,7 +78,7 @@ _CLOSE_TIMEOUT_S = 5.0
 _INITIALIZE_TIMEOUT_S = 60.0
 _LIST_TOOLS_ID: Final = f"{PROXY_ID_PREFIX}tools"
 _REINITIALIZE_ID: Final = f"{PROXY_ID_PREFIX}again"
-_INITIALIZED_NOTIFICATION: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
+_INITIALIZED_NOTIFICATION: Final = build_notification("notifications/initialized")
 
 
 class _IncomingItem(NamedTuple):
