@@ -229,6 +229,8 @@ BATCHES = {
     "take": lambda stream: stream.take(3, within=60),
     "filter and take": lambda stream: stream.filter(bool).take(3, within=60),
     "take_events": lambda stream: stream.take_events(3, 60),
+    "take with jitter": lambda stream: stream.take(3, within=60 + random.random()),
+    "filter and take with jitter": lambda stream: stream.filter(bool).take(3, within=60 + random.random()),
 }
 
 
@@ -253,6 +255,41 @@ def test_a_restarted_agent_gets_the_decisions_behind_its_failed_batch(batches):
             await asyncio.sleep(5)  # until Faust's supervisor restarts the agent
             assert [message.offset for message in messages if message.acked] == list(range(1, expected[0]))
         await agents.transport.open_batches.close_abandoned()
+        assert all(message.acked for message in messages)
+        await stream.stop()
+
+    run(main())
+
+
+@pytest.mark.parametrize("first_count", [2, 3], ids=["partial batch", "full batch"])
+@pytest.mark.parametrize("method", ["take", "take_events"])
+@pytest.mark.parametrize("size", [1, 3, 6])
+def test_a_restarted_agent_may_change_how_it_batches(first_count, method, size):
+    async def main():
+        agents = app()
+        stream = decisions_topic(agents, SETTINGS).stream()
+        agents.flow_control.resume()
+        messages = []
+
+        async def deliver(count):
+            for _ in range(count):
+                message = Message("shop.decisions", 0, len(messages), 0, 0, [], None, None, None)
+                message.generation_id = agents.consumer_generation_id
+                messages.append(message)
+                await stream.channel.put(agents.create_event(None, message, [], message))
+
+        await deliver(first_count)
+        assert await anext(stream.filter(bool).take(3, within=1)) == messages
+        await deliver(12)  # while the agent is down
+        await asyncio.sleep(5)
+        batches = getattr(stream.filter(bool), method)(size, within=60)
+        for start in range(first_count, len(messages), size):
+            batch = await asyncio.wait_for(anext(batches), 600)
+            await asyncio.sleep(5)
+            values = batch if method == "take" else [event.value for event in batch]
+            assert values == messages[start : start + size]
+            assert [message for message in messages if message.acked] == messages[:start]
+        await batches.aclose()
         assert all(message.acked for message in messages)
         await stream.stop()
 
