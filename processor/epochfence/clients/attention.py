@@ -149,9 +149,7 @@ class AlertNotifier:
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
             view = self._escalated[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
-        elif (
-            state is not None and self._sends_all_clear and self._is_resumed and self._handles_tool(decision.tool or "")
-        ):
+        elif state is not None and self.needs_finished_calls and self._handles_tool(decision.tool or ""):
             if _dispatches_first_undo(decision):
                 self._aborted_since_start.add(decision.call_id)
             elif decision.event is EventType.COMPENSATION and not state.is_open:
@@ -262,16 +260,16 @@ class AlertNotifier:
         call_id = committed.decision.call_id
         if self._pending.get(call_id) is not committed:
             return True  # a newer decision has come since the batch was chosen
-        summary = None
+        all_clear = None
         if call_id in self._escalated:
             self._mark_alerted(call_id)
         else:
             # The call has closed. It gets an all-clear only if it was escalated.
-            summary = await fetch_summary(self._connection, committed)
-            if summary.state.is_open or not (call_id in self._alerted or summary.has_needed_a_person):
+            all_clear = await fetch_summary(self._connection, committed)
+            if all_clear.state.is_open or not (call_id in self._alerted or all_clear.has_needed_a_person):
                 return True
-        is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary))
-        if is_delivered and summary is not None and call_id not in self._escalated:
+        is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, all_clear))
+        if is_delivered and all_clear is not None and call_id not in self._escalated:
             self._alerted.discard(call_id)
         return is_delivered
 

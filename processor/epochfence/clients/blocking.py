@@ -103,9 +103,8 @@ def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnec
     """
     with event_loop() as loop:
         context_manager = log_connection.connect(settings)
-        connection = BlockingConnection(
-            loop, asyncio.run_coroutine_threadsafe(context_manager.__aenter__(), loop).result()
-        )
+        opening = asyncio.run_coroutine_threadsafe(context_manager.__aenter__(), loop)
+        connection = BlockingConnection(loop, opening.result())
         try:
             yield connection
         finally:

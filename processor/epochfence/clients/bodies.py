@@ -54,9 +54,7 @@ def as_bytes(body: Body) -> bytes:
 
 def as_payload(body: Body) -> bytes | None:
     """Like `as_bytes`, but preserve None: the log distinguishes a missing payload from an empty one."""
-    if body is None:
-        return None
-    return as_bytes(body)
+    return None if body is None else as_bytes(body)
 
 
 def _to_canonical_json(value: Any) -> str:
@@ -155,9 +153,7 @@ def _unwrap_callable(function: Callable[..., Any]) -> Callable[..., Any]:
         function = function.func
     if not inspect.isroutine(function):
         function = type(function).__call__
-    if inspect.ismethod(function):
-        return function.__func__
-    return function
+    return function.__func__ if inspect.ismethod(function) else function
 
 
 def _validate_return_type(function: Callable[..., Any], name: str) -> bool:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import count, takewhile
-from types import TracebackType
 from typing import NamedTuple
 
 from epochfence.clients.connections.interface import Connection, LooksBack
@@ -39,9 +38,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
-from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS as MAX_START_WINDOW_MS
 from epochfence.protocol.conventions.start_election import START_CLAIM_CODE, format_start_window
-from epochfence.protocol.conventions.start_election import find_winning_event_id as find_winning_event_id
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
@@ -69,7 +66,7 @@ _SEARCH_TIMEOUT_S = 5.0
 class DecisionMetadata(NamedTuple):
     """The parts of a decision that determine the right to start a tool.
 
-    `waited_ms` is the time from the event's append to its decision, by the brokers' clocks.
+    `decision_latency_ms` is the time from the event's append to its decision, by the brokers' clocks.
     """
 
     event_id: str
@@ -101,9 +98,7 @@ class CallHistory:
     def __enter__(self) -> "CallHistory":
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -136,7 +131,7 @@ class CallHistory:
         Returns `Unknown` if the cluster or the processor does not respond. For other errors, see `resolve_state`.
         """
         # Optional history searches may use at most half of the timeout.
-        self._search_timeout_s = min(_SEARCH_TIMEOUT_S, timeout_ms / 2_000)
+        self._search_timeout_s = min(_SEARCH_TIMEOUT_S, timeout_ms / 1000 / 2)
         try:
             committed = await submit_event(self._connection, self, event, timeout_ms)
             if committed.decision.status is None:
@@ -183,12 +178,11 @@ class CallHistory:
         The deadline counts from now, because only the planner that opened the epoch knows when it started.
         """
         decision = committed.decision
-        dispatch = committed.decision.dispatch
+        dispatch = decision.dispatch
         incarnation = _require_incarnation(decision)
         if dispatch is None:
-            dispatch = next(
-                (earlier.decision.dispatch for earlier in await self._fetch_history_or_cached(_has_dispatch)), None
-            )
+            history = await self._fetch_history_or_cached(_has_dispatch)
+            dispatch = history[0].decision.dispatch if history else None
         if dispatch is not None:
             key = dispatch.idempotency_key
             timeout_ms = dispatch.timeout_ms
@@ -197,10 +191,9 @@ class CallHistory:
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = is_own_event and committed.decision.dispatch is not None
-        return Permit(
-            decision.call_id, incarnation, decision.live_epoch, key, timeout_ms, deadline_s, new_id(), opened_here
-        )
+        opened_here = is_own_event and decision.dispatch is not None
+        epoch = decision.live_epoch
+        return Permit(decision.call_id, incarnation, epoch, key, timeout_ms, deadline_s, new_id(), opened_here)
 
     async def _resolve_committed(self, committed: CommittedDecision) -> PermitOrOutcome:
         """Return the outcome of a committed call, fetching earlier decisions if needed."""
@@ -226,14 +219,10 @@ class CallHistory:
 
     async def _fetch_kept_result(self, committed: CommittedDecision, seq: int) -> bytes:
         """Fetch a late result whose effect was kept. Decision `seq` carries it as its dispatch's `evidence`."""
-        late_decision = (await self._connection.decision(committed.partition, seq)).decision
-        if (
-            late_decision.call_id != self._call_id
-            or late_decision.dispatch is None
-            or late_decision.dispatch.evidence is None
-        ):
+        decision = (await self._connection.decision(committed.partition, seq)).decision
+        if decision.call_id != self._call_id or decision.dispatch is None or decision.dispatch.evidence is None:
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
-        return late_decision.dispatch.evidence
+        return decision.dispatch.evidence
 
     async def _fetch_closed_view(self, committed: CommittedDecision) -> CallView | None:
         """Return a view that includes the OK that closed the live epoch, or None if there cannot be one.
@@ -387,7 +376,6 @@ def _require_incarnation(decision: Decision) -> int:
 
 
 # ---- the right to start a tool ----------------------------------------------------------------------------------
-# `epochfence.protocol.conventions.start_election` has the rule.
 
 _MAX_ABANDONED = 100_000
 
@@ -416,20 +404,19 @@ class AbandonedStartRights:
     """
 
     def __init__(self) -> None:
-        self._event_ids: BoundedDict[str, None] = BoundedDict(_MAX_ABANDONED)
+        self._event_ids: BoundedDict[str, bool] = BoundedDict(_MAX_ABANDONED)
 
     def add(self, event_ids: Iterable[str]) -> None:
         """Add events. Beyond the size limit the oldest are evicted, and their calls simply time out."""
         for event_id in event_ids:
-            self._event_ids[event_id] = None
+            self._event_ids[event_id] = True
 
     def contains(self, event_id: str) -> bool:
         return event_id in self._event_ids
 
     def claim(self, event_id: str) -> bool:
         """Take over an abandoned event's right. Returns True to at most one caller."""
-        # `pop` is atomic. Stored values are None, and `self` is the sentinel for a missing key.
-        return self._event_ids.pop(event_id, self) is None
+        return self._event_ids.pop(event_id, False)  # atomic, so it needs no lock
 
     def clear(self) -> None:
         """Drop all events. Called after a fork, because they belong to the parent process."""

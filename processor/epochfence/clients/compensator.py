@@ -225,7 +225,7 @@ class Compensator(DispatchLoop):
 
     def undoes(self, decisions_topic_id: str, tool: str) -> bool:
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
-        return self._connection.decisions_topic_id == decisions_topic_id and self._get_handler(tool) is not None
+        return self._connection.decisions_topic_id == decisions_topic_id and self._has_handler(tool)
 
     # ---- called by the recovery policy -------------------------------------------------------------------------------
 
@@ -281,17 +281,11 @@ class Compensator(DispatchLoop):
 
     async def _recover(self) -> None:
         """Log the backlog of undos. Their dispatches are still open, so they are scheduled as usual."""
-        pending = Counter(
-            open_dispatch.tool
-            for open_dispatch in self._dispatches
-            if self._get_handler(open_dispatch.tool) is not None
-        )
+        pending = Counter(undo.tool for undo in self._dispatches if self._has_handler(undo.tool))
         if pending:
             message = "the compensator undoes calls that were given up before it started"
             log.warning(message, name=self.name, calls=dict(pending))
-        self._policy.on_start(
-            [open_dispatch for open_dispatch in self._dispatches if self._get_handler(open_dispatch.tool) is None]
-        )
+        self._policy.on_start([undo for undo in self._dispatches if not self._has_handler(undo.tool)])
 
     async def _close(self) -> None:
         """Stop sending alerts, and wait for the journal's last reads and writes."""
@@ -306,10 +300,10 @@ class Compensator(DispatchLoop):
         The positions never advance past an undelivered alert.
         """
         now_ms = self._connection.now_ms()
-        await run_in_thread(
-            self._done_journal.move, self._alerts.hold_back_positions(self._policy.hold_back_positions(positions))
-        )
-        keys = list(self._keys_to_erase)
+        positions = self._policy.hold_back_positions(positions)
+        positions = self._alerts.hold_back_positions(positions)
+        await run_in_thread(self._done_journal.move, positions)
+        keys = list(self._keys_to_erase)  # the reader may append more while these are erased
         if keys and isinstance(self._done_journal, SupportsErase):
             await run_in_thread(self._done_journal.erase, keys)
         del self._keys_to_erase[: len(keys)]
@@ -343,22 +337,12 @@ class Compensator(DispatchLoop):
         await self._alerts.flush()
 
     def _has_read_awaited_decisions(self) -> bool:
-        return all(
-            self._decided_offsets.get(topic_partition, -1) >= offset
-            for topic_partition, offset in self._awaited_offsets.items()
-        )
+        return all(self._decided_offsets.get(tp, -1) >= offset for tp, offset in self._awaited_offsets.items())
 
     def _count_pending_undos(self) -> int:
-        pending = (
-            open_dispatch
-            for open_dispatch in self._dispatches
-            if self._calls_to_drain is None or open_dispatch.call_id in self._calls_to_drain
-        )
-        return sum(
-            self._get_handler(open_dispatch.tool) is not None
-            and not self._policy.can_leave_pending(open_dispatch.call_id)
-            for open_dispatch in pending
-        )
+        call_ids = self._calls_to_drain
+        undos = (undo for undo in self._dispatches if call_ids is None or undo.call_id in call_ids)
+        return sum(self._has_handler(undo.tool) and not self._policy.can_leave_pending(undo.call_id) for undo in undos)
 
     def _log_remaining_work(self) -> None:
         """Warn at shutdown if undos are pending, or if undecided events may still dispatch one."""
@@ -376,15 +360,10 @@ class Compensator(DispatchLoop):
 
     def _start_delay_s(self, open_dispatch: OpenDispatch) -> float:
         """Combine the head start of the process that made the call with an exponential retry backoff."""
-        default_backoff_ms = (
-            0
-            if open_dispatch.attempt < 2
-            else backoff_delay(open_dispatch.attempt - 2, self._retry_first_ms, self._retry_max_ms)
-        )
-        return (
-            self._policy.backoff_ms(open_dispatch, self._remaining_head_start_ms(open_dispatch), default_backoff_ms)
-            / 1000
-        )
+        failures = open_dispatch.attempt - 1
+        backoff_ms = backoff_delay(failures - 1, self._retry_first_ms, self._retry_max_ms) if failures > 0 else 0
+        head_start_ms = self._remaining_head_start_ms(open_dispatch)
+        return self._policy.backoff_ms(open_dispatch, head_start_ms, backoff_ms) / 1000
 
     def _remaining_head_start_ms(self, open_dispatch: OpenDispatch) -> int:
         if self._owns_call is None or self._owns_call(open_dispatch.call_id):
@@ -401,9 +380,7 @@ class Compensator(DispatchLoop):
     def _get_handler(self, tool: str) -> CompensationFunction | None:
         if tool in self._registered:
             return self._registered[tool]
-        if isinstance(self._handlers, Mapping):
-            return self._handlers.get(tool)
-        return self._handlers
+        return self._handlers.get(tool) if isinstance(self._handlers, Mapping) else self._handlers
 
     async def _handle_dispatch(self, open_dispatch: OpenDispatch) -> None:
         """Resend the journaled OK if this undo has already completed. Otherwise run it."""
@@ -425,7 +402,8 @@ class Compensator(DispatchLoop):
 
     def _record_done(self, timestamped_entries: Sequence[tuple[Done, int]]) -> list[Done]:
         """Journal a batch of (entry, time in ms) at its last time. Return the stored entries: first write wins."""
-        return self._done_journal.finish([done for done, _ in timestamped_entries], timestamped_entries[-1][1])
+        _, last_ms = timestamped_entries[-1]
+        return self._done_journal.finish([done for done, _ in timestamped_entries], last_ms)
 
     def _warn_unknown_tool(self, tool: str) -> None:
         if tool not in self._warned_tools:
@@ -438,16 +416,16 @@ class Compensator(DispatchLoop):
         """Run one undo attempt, journal it if it succeeded, and report the outcome."""
         execution_id = new_id()
         run = CompensationRun(
-            open_dispatch.call_id,
-            open_dispatch.tool,
-            dispatch.arguments,
-            dispatch.evidence,
-            open_dispatch.token,
-            dispatch.idempotency_key,
-            dispatch.call_idempotency_key or "",
-            execution_id,
-            self._deadline_s(open_dispatch),
-            open_dispatch.attempt,
+            call_id=open_dispatch.call_id,
+            tool=open_dispatch.tool,
+            arguments=dispatch.arguments,
+            evidence=dispatch.evidence,
+            token=open_dispatch.token,
+            idempotency_key=dispatch.idempotency_key,
+            call_idempotency_key=dispatch.call_idempotency_key or "",
+            execution_id=execution_id,
+            deadline_s=self._deadline_s(open_dispatch),
+            attempt=open_dispatch.attempt,
         )
         try:
             outcome, payload, reason = await _run_undo(function, run, should_record_messages(self._connection))
@@ -462,9 +440,7 @@ class Compensator(DispatchLoop):
             execution_id = stored.execution_id
             payload = stored.payload
             self._erase_payload_once_accepted(stored)
-        elif open_dispatch.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith(
-            (ReasonCode.REFUSED, ReasonCode.NO_UNDO)
-        ):
+        elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO)):
             self._log_repeated_failure(run, dispatch.idempotency_key, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
 
@@ -473,13 +449,8 @@ class Compensator(DispatchLoop):
             return
         self._logged_failing_keys[key] = None
         audit_command = format_command("audit timeline", run.call_id, log_options(self._connection))
-        log.error(
-            "an undo keeps failing",
-            tool=run.tool,
-            call_id=run.call_id,
-            why=reason.partition("\n")[0],
-            see=audit_command,
-        )
+        reason_code, _, _ = reason.partition("\n")
+        log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=reason_code, see=audit_command)
 
     # ---- reporting outcomes ------------------------------------------------------------------------------------------
 
@@ -488,15 +459,15 @@ class Compensator(DispatchLoop):
     ) -> None:
         """Send a Compensation under the dispatch's token. `reason` explains a failed or unknown outcome."""
         event = Compensation(
-            new_id(reason),
-            open_dispatch.call_id,
-            open_dispatch.token.epoch,
-            open_dispatch.token.incarnation,
-            execution_id,
-            outcome,
-            payload,
-            self.name,
-            self._connection.now_ms(),
+            event_id=new_id(reason),
+            call_id=open_dispatch.call_id,
+            epoch=open_dispatch.token.epoch,
+            incarnation=open_dispatch.token.incarnation,
+            execution_id=execution_id,
+            outcome=outcome,
+            payload=payload,
+            source=self.name,
+            occurred_at_ms=self._connection.now_ms(),
         )
         await self._send(event)
 

@@ -102,10 +102,9 @@ class EventSerializer(Serializer):
         event_type = type(event)
         if event_type not in TOPIC_BY_EVENT_CLASS:
             raise SerializationError(f"expected an event or a dict, not {event_type.__name__}")
-        if topic not in (None, TOPIC_BY_EVENT_CLASS[event_type]):
-            raise SerializationError(
-                f"a {event_type.__name__} belongs in {TOPIC_BY_EVENT_CLASS[event_type]}, not in {topic}"
-            )
+        expected_topic = TOPIC_BY_EVENT_CLASS[event_type]
+        if topic not in (None, expected_topic):
+            raise SerializationError(f"a {event_type.__name__} belongs in {expected_topic}, not in {topic}")
         try:
             value = encode_event(event)
         except (ValueError, TypeError) as error:
@@ -248,16 +247,14 @@ class SealedConsumer:
 
     def _skip_markers(self) -> None:
         """Advance the offsets past commit markers and aborted records, which would otherwise show up as lag."""
-        for tp in self._consumer.position(
-            [TopicPartition(self._topic, partition) for partition in self._synced_partitions]
-        ):
+        synced = [TopicPartition(self._topic, partition) for partition in self._synced_partitions]
+        for tp in self._consumer.position(synced):
             partition = tp.partition
             if tp.offset <= self._next_offsets.get(partition, 0):
                 continue
             if partition in self._seals:
-                self._next_offsets |= (
-                    self._seals[partition].add_batch(FetchedBatch([], {partition: tp.offset}, set())).resume_offsets
-                )
+                empty_batch = FetchedBatch([], {partition: tp.offset}, set())
+                self._next_offsets |= self._seals[partition].add_batch(empty_batch).resume_offsets
             else:
                 # Raises if the consumer has also skipped archived decisions.
                 self._find_start(partition, tp.offset)
@@ -300,8 +297,7 @@ class SealedConsumer:
                 self._consumer.seek(TopicPartition(self._topic, partition, seek_offset))
                 return []
         sealed = [
-            decode_committed(self._topic, sealed_record, self._decoder)
-            for sealed_record in self._seals[partition].add(record)
+            decode_committed(self._topic, encoded, self._decoder) for encoded in self._seals[partition].add(record)
         ]
         self._synced_partitions.add(partition)
         if sealed:
@@ -320,7 +316,7 @@ class SealedConsumer:
         start = self._next_offsets.get(partition)
         if start is None:
             start = self._consumer.committed([tp], RESPONSE_TIMEOUT_S)[0].offset
-        if start < 0:
+        if start < 0:  # the group has no committed offset
             start = first_offset
         earliest, end = self._consumer.get_watermark_offsets(tp, RESPONSE_TIMEOUT_S)
         # Allow one deleted offset: the one after a checkpoint holds only a commit marker.

@@ -327,10 +327,8 @@ class DispatchLoop(ABC):
 
     async def _skip_archived(self, positions: dict[int, int]) -> bool:
         """Advance past archived decisions, which have no open dispatches. Return whether any position moved."""
-        archived_offsets = await retry(as_log_reader(self._connection).archived_to)
-        new_positions = {
-            partition: offset for partition, offset in archived_offsets.items() if positions.get(partition, 0) < offset
-        }
+        archived_to = await retry(as_log_reader(self._connection).archived_to)
+        new_positions = {partition: end for partition, end in archived_to.items() if positions.get(partition, 0) < end}
         self._dispatches.drop_before(new_positions)
         positions |= new_positions
         return bool(new_positions)
@@ -392,15 +390,11 @@ class DispatchLoop(ABC):
     def _is_open(self, queued: QueuedDispatch) -> bool:
         return self._dispatches.get(queued.call_id, queued.token) is not None
 
-    def _enqueue(self, open_dispatch: OpenDispatch) -> None:
+    def _enqueue(self, dispatch: OpenDispatch) -> None:
         self._enqueue_count += 1
-        not_before_s = asyncio.get_running_loop().time() + self._start_delay_s(open_dispatch)
-        heappush(
-            self._queue,
-            QueuedDispatch(
-                not_before_s, self._enqueue_count, open_dispatch.call_id, open_dispatch.token, open_dispatch.tool
-            ),
-        )
+        not_before_s = asyncio.get_running_loop().time() + self._start_delay_s(dispatch)
+        queued = QueuedDispatch(not_before_s, self._enqueue_count, dispatch.call_id, dispatch.token, dispatch.tool)
+        heappush(self._queue, queued)
 
     def _collect_due(self) -> None:
         """Move dispatches whose delay has elapsed to `_due`, and set the timer for the next one."""
@@ -414,9 +408,8 @@ class DispatchLoop(ABC):
         """Pop the next dispatch that can start now."""
         while (queued := self._due.pop()) is not None:
             open_dispatch = self._dispatches.get(queued.call_id, queued.token)
-            if open_dispatch is None or (
-                self._allowed_call_ids is not None and queued.call_id not in self._allowed_call_ids
-            ):
+            is_allowed = self._allowed_call_ids is None or queued.call_id in self._allowed_call_ids
+            if open_dispatch is None or not is_allowed:
                 continue
             if self.one_at_a_time_of_a_call and queued.call_id in self._running.values():
                 self._deferred_by_call[queued.call_id] = queued
@@ -455,7 +448,7 @@ class DispatchLoop(ABC):
 
     async def _handle_if_open(self, open_dispatch: OpenDispatch) -> None:
         if abs(self._connection.now_ms() - open_dispatch.decided_at_ms) > _RECENT_DISPATCH_MS:
-            await retry(self.until_current)
+            await retry(self.until_current)  # a decision that is still unread may have fenced the dispatch
             if self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not open_dispatch:
                 return
         await self._handle_dispatch(open_dispatch)

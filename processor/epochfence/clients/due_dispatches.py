@@ -69,9 +69,8 @@ class DueDispatches:
 
     def _has_slot_for(self, tool: str) -> bool:
         running = self._running[tool]
-        return running < self._reserved_per_tool or (
-            running < self._per_tool_limit and self._running.total() < self._total_limit
-        )
+        has_reserved_slot = running < self._reserved_per_tool
+        return has_reserved_slot or (running < self._per_tool_limit and self._running.total() < self._total_limit)
 
     def acquire_slot(self, tool: str) -> None:
         self._running[tool] += 1

@@ -22,14 +22,15 @@ Example:
 
     @app.agent(decisions_topic(app))
     async def show(decisions):
-        async for found in decisions:
-            print(found.decision.call_id, found.decision.verdict)
+        async for committed in decisions:
+            print(committed.decision.call_id, committed.decision.verdict)
 """
 
 import asyncio
 import warnings
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from confluent_kafka import KafkaError, TopicCollection
@@ -82,9 +83,8 @@ def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | Non
     app. Raises UsageError if the app has a custom partitioner or does not use aiokafka.
     """
     if event_type not in TOPIC_BY_EVENT_CLASS:
-        raise UsageError(
-            f"{event_type.__name__} is not an event. Events are {', '.join(known_type.__name__ for known_type in TOPIC_BY_EVENT_CLASS)}"
-        )
+        names = ", ".join(event_class.__name__ for event_class in TOPIC_BY_EVENT_CLASS)
+        raise UsageError(f"{event_type.__name__} is not an event. Events are {names}")
     return EventTopic(app, settings=settings or load_settings(), event_type=event_type)
 
 
@@ -134,12 +134,8 @@ class _FencedTopic(faust.Topic):
             )
 
     def _clone_args(self) -> Any:
-        return {
-            **super()._clone_args(),
-            "settings": self.settings,
-            "name": self._name,
-            "acts": self._acts_on_dispatches,
-        }
+        inherited = super()._clone_args()
+        return {**inherited, "settings": self.settings, "name": self._name, "acts": self._acts_on_dispatches}
 
     def derive_topic(self, **kwargs: Any) -> Any:
         """Raises UsageError, because a topic of the protocol has no derived topics."""
@@ -167,9 +163,8 @@ class _FencedTopic(faust.Topic):
             raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
         description = wait_for_response(f"describe {topic}", futures[topic], format_describe_acl(topic))
         counts = [len(description.partitions)]
-        self._partition_count = fetch_sender_partition_count(
-            self.settings, self._get_bootstrap_servers(), admin, counts
-        )
+        bootstrap = self._get_bootstrap_servers()
+        self._partition_count = fetch_sender_partition_count(self.settings, bootstrap, admin, counts)
 
     def _get_bootstrap_servers(self) -> str:
         transport: Any = self.app.transport
@@ -253,9 +248,7 @@ class DecisionsTopic(_FencedTopic):
             raise UsageError(f"the app's consumer was replaced, and could read uncommitted records of {self}")
         timestamp_ms = round(message.timestamp * 1000)
         record = CommittedRecord(message.partition, message.offset, timestamp_ms, message.key, message.value)
-        committed = await self._decode_with_schema(
-            message, lambda decoder: decode_committed(message.topic, record, decoder)
-        )
+        committed = await self._decode_with_schema(message, partial(decode_committed, message.topic, record))
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> SealFields:

@@ -82,10 +82,9 @@ class PartitionProgress(Generic[Record]):
         Offsets below `committed_offset` count as finished, because Faust does not report them after a backward seek.
         """
         self._acknowledged.update(offset for offset in offsets if offset >= self.position)
-        while self._unfinished and (
-            self._unfinished[0] in self._acknowledged or self._unfinished[0] < committed_offset
-        ):
-            offset = self._unfinished.popleft()
+        unfinished = self._unfinished
+        while unfinished and (unfinished[0] in self._acknowledged or unfinished[0] < committed_offset):
+            offset = unfinished.popleft()
             self._acknowledged.discard(offset)
             self.position = offset + 1
 

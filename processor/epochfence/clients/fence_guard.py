@@ -39,7 +39,6 @@ with extra("sql"):
         BigInteger,
         Column,
         Connection,
-        Delete,
         Engine,
         LargeBinary,
         MetaData,
@@ -178,9 +177,7 @@ class FenceGuard:
         core_connection = _get_core_connection(connection)
         query = select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
         row = core_connection.execute(query).one_or_none()
-        if row is None:
-            return None
-        return FenceToken(*row)
+        return None if row is None else FenceToken(*row)
 
     def forget(self, connection: Connection | Session, older_than_ms: int) -> int:
         """Delete the tokens of calls last seen more than `older_than_ms` ago, and return how many were deleted.
@@ -188,7 +185,7 @@ class FenceGuard:
         `older_than_ms` must exceed both the processor's `retention_ms` and the longest possible request, because a
         write that arrives after the deletion is accepted.
         """
-        statement: Delete = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
+        statement = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
         return _get_core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
@@ -200,9 +197,7 @@ def _get_core_connection(connection: Connection | Session) -> Connection:
     untyped_connection: Any = connection
     if isinstance(untyped_connection, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
-    if isinstance(connection, Connection):
-        return connection
-    return connection.connection()
+    return connection if isinstance(connection, Connection) else connection.connection()
 
 
 def _get_checked_token(connection: Connection) -> _CheckedToken | None:

@@ -109,9 +109,8 @@ async def run_tool(
     """
     result = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
     matches_no_effect = result.error is not None and no_effect is not None and no_effect.covers(result.error)
-    verdict = classify_attempt(
-        result.error, is_declared_no_effect=matches_no_effect or isinstance(result.error, NoEffect)
-    )
+    is_declared = matches_no_effect or isinstance(result.error, NoEffect)
+    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)
     if verdict is AttemptVerdict.SUCCESS:
         return FunctionOutcome(Outcome.SUCCESS, result.payload or b"")
     assert result.error is not None
@@ -175,6 +174,9 @@ class CapturedResult(NamedTuple):
     error: BaseException | None
 
 
+_ThreadResult = CapturedResult | Awaitable[Any]
+
+
 async def run_and_capture(
     function: Callable[[Any], Any], argument: Any, start_deadline_s: float = 0, threads: ThreadRunner = _tool_threads
 ) -> CapturedResult:
@@ -204,7 +206,7 @@ async def run_and_capture(
 
 async def _run_in_thread(
     function: Callable[[Any], Any], argument: Any, start_deadline_s: float, threads: ThreadRunner
-) -> CapturedResult | Awaitable[Any]:
+) -> _ThreadResult:
     """Run a synchronous function in a thread. A `start_deadline_s` that is already in the past is ignored."""
     loop = asyncio.get_running_loop()
     has_deadline = loop.time() < start_deadline_s
@@ -277,9 +279,7 @@ def _is_task_termination(task: "asyncio.Task[Any] | None", error: BaseException)
     return False
 
 
-def _run_sync_function(
-    function: Callable[[Any], Any], argument: Any, is_too_late: Callable[[], bool]
-) -> CapturedResult | Awaitable[Any]:
+def _run_sync_function(function: Callable[[Any], Any], argument: Any, is_too_late: Callable[[], bool]) -> _ThreadResult:
     """Call the function in this thread, and return its captured result or the awaitable that it returned.
 
     Serialization happens here too, because it can run user code.
@@ -295,9 +295,7 @@ def _run_sync_function(
         return CapturedResult(None, error)
 
 
-async def _wait_for_thread(
-    future: "asyncio.Future[CapturedResult | Awaitable[Any]]",
-) -> CapturedResult | Awaitable[Any]:
+async def _wait_for_thread(future: "asyncio.Future[_ThreadResult]") -> _ThreadResult:
     """Wait for a thread's result, suppressing cancellation, because the thread itself cannot be stopped.
 
     Otherwise the outcome would be reported as unknown while the function is still running, and its result would be
@@ -402,18 +400,6 @@ def _convert_stop_iteration(work: Callable[[], Any]) -> Any:
 
 # ---- compatibility with release 0.1.0 --------------------------------------------------------------------------------
 
-__all__ = [
-    "End",
-    "LoopBoundFunction",
-    "NoEffect",
-    "Said",
-    "ToolFunction",
-    "ToolRun",
-    "as_bytes",
-    "as_payload",
-    "call_function",
-]
-__all__ += ["CapturedResult", "FunctionOutcome", "raise_if_ours", "run_and_capture", "run_tool", "warn_unknown_outcome"]
 
 End = CapturedResult
 Said = FunctionOutcome

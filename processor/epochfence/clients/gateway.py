@@ -175,7 +175,7 @@ class ToolGateway(DispatchLoop):
         """Journal the settled starts, then the read positions. Periodically prune old starts."""
         if not self._stopping.is_set():
             self._report_fenced_reruns()
-        settled = list(self._settled)
+        settled = list(self._settled)  # the reader may append more while these are written
         now_ms = self._connection.now_ms()
         await run_in_thread(self._start_journal.settle, settled, now_ms)
         if settled and isinstance(self._start_journal, SupportsErase):
@@ -202,22 +202,21 @@ class ToolGateway(DispatchLoop):
             await self._report_not_run(start)
             return
         run = ToolRun(
-            open_dispatch.call_id,
-            open_dispatch.tool,
-            dispatch.arguments,
-            open_dispatch.token,
-            dispatch.idempotency_key,
-            start.execution_id,
-            self._deadline_s(open_dispatch),
-            open_dispatch.attempt,
+            call_id=open_dispatch.call_id,
+            tool=open_dispatch.tool,
+            arguments=dispatch.arguments,
+            token=open_dispatch.token,
+            idempotency_key=dispatch.idempotency_key,
+            execution_id=start.execution_id,
+            deadline_s=self._deadline_s(open_dispatch),
+            attempt=open_dispatch.attempt,
         )
         if function is not None:
             self._compensator_check.warn_if_missing(open_dispatch.tool)
         include_messages = should_record_messages(self._connection)
         no_effect = self._no_effect.get(open_dispatch.tool)
-        outcome, payload, reason = await run_tool(
-            function or _no_such_tool, run, include_messages=include_messages, no_effect=no_effect
-        )
+        function = function or _no_such_tool
+        outcome, payload, reason = await run_tool(function, run, include_messages=include_messages, no_effect=no_effect)
         await self._report_outcome(start, outcome, payload, reason)
 
     def _warn_unknown_tool(self, tool: str) -> None:
@@ -284,15 +283,15 @@ class ToolGateway(DispatchLoop):
     async def _send(self, start: Start, result: RecordedAnswer) -> None:
         """Append the result, retrying until it is acknowledged. Drop the payload if it is too large."""
         event = Result(
-            result.event_id,
-            start.call_id,
-            start.token.epoch,
-            start.token.incarnation,
-            start.execution_id,
-            result.outcome,
-            result.payload,
-            self.name,
-            self._connection.now_ms(),
+            event_id=result.event_id,
+            call_id=start.call_id,
+            epoch=start.token.epoch,
+            incarnation=start.token.incarnation,
+            execution_id=start.execution_id,
+            outcome=result.outcome,
+            payload=result.payload,
+            source=self.name,
+            occurred_at_ms=self._connection.now_ms(),
         )
         self._undecided_results[result.event_id] = start, result
         try:
@@ -315,9 +314,12 @@ class ToolGateway(DispatchLoop):
         """Settle a start once its result is decided, or replace the result if it was rejected as oversized."""
         decision = committed.decision
         undecided = self._undecided_results.get(decision.input.event_id)
-        if undecided is None or decision.event is not EventType.RESULT or decision.call_id != undecided[0].call_id:
+        if undecided is None or decision.event is not EventType.RESULT:
             return
-        start, result = self._undecided_results.pop(decision.input.event_id)
+        start, result = undecided
+        if decision.call_id != start.call_id:  # an event_id is unique only within its call
+            return
+        del self._undecided_results[decision.input.event_id]
         if decision.reason is Reason.OVERSIZED:
             log.warning("an answer is larger than max_body_bytes", call_id=start.call_id)
             self._start_background_task(self._report_without_payload(start, result))

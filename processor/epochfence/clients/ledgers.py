@@ -134,27 +134,25 @@ class Ledgers:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
         now_ms = self._connection.now_ms()
         stored_name = to_stored_name(name)
-        event = ledgers.build_ledger_request(
-            event_id or new_id(), stored_name, action, body, expect, keep_ms, self._source, now_ms
-        )
+        event_id = event_id or new_id()
+        event = ledgers.build_ledger_request(event_id, stored_name, action, body, expect, keep_ms, self._source, now_ms)
         with self._connection.watch(event.call_id) as watch:
-            committed = await submit_event(
-                self._connection, watch, event, self._decision_timeout_ms, on_skipped=self._cache.add
-            )
+            timeout_ms = self._decision_timeout_ms
+            committed = await submit_event(self._connection, watch, event, timeout_ms, on_skipped=self._cache.add)
         response = _parse_response(committed, len(body or b""))
         self._cache.add_response(committed, response)
         ledger = response.state
         return LedgerHead(
-            name,
-            ledger.incarnation,
-            ledger.entry_count,
-            ledger.closed,
-            response.verdict in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
-            committed.decision.input.timestamp_ms,
-            response.retention_ms,
-            response.max_body_bytes,
-            committed.partition,
-            ledger.newest_seq,
+            name=name,
+            incarnation=ledger.incarnation,
+            count=ledger.entry_count,
+            closed=ledger.closed,
+            accepted=response.verdict in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
+            now_ms=committed.decision.input.timestamp_ms,
+            retention_ms=response.retention_ms,
+            max_body_bytes=response.max_body_bytes,
+            partition=committed.partition,
+            newest_seq=ledger.newest_seq,
         )
 
     async def entries(self, head: LedgerHead, after: int = 0) -> list[LedgerEntry]:
@@ -216,14 +214,11 @@ class Ledgers:
 def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerResponse:
     """Extract the ledger response from a decision, or raise if the request itself was rejected."""
     decision = committed.decision
-    response = parse_ledger_response(committed.decision)
-    if (
-        response is None
-        and decision.reason is Reason.MALFORMED
-        and decision.rules_version < ledgers.MIN_LEDGER_RULES_VERSION
-    ):
+    response = parse_ledger_response(decision)
+    min_version = ledgers.MIN_LEDGER_RULES_VERSION
+    if response is None and decision.reason is Reason.MALFORMED and decision.rules_version < min_version:
         raise LedgersUnavailableError(
-            f"the processor decides under rules {decision.rules_version}, and this needs rules {ledgers.MIN_LEDGER_RULES_VERSION}: "
+            f"the processor decides under rules {decision.rules_version}, and this needs rules {min_version}: "
             "upgrade the processor, and remove its setting rules_version. On a file, an older program has started the "
             "processor: when no older program is left, end the processor too. `epochfence doctor` shows its process"
         )
@@ -235,8 +230,8 @@ def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerResp
         raise TooLargeError(f"it has {body_bytes:,} bytes, and max_body_bytes is {response.max_body_bytes:,}")
     if response.verdict is LedgerVerdict.EXPIRED:
         raise UsageError(
-            f"a request to {decision.call_id!r} was older than retention_ms ({response.retention_ms:,}) when it reached "
-            "the log. Check the clock of this machine"
+            f"a request to {decision.call_id!r} was older than retention_ms ({response.retention_ms:,}) when it "
+            "reached the log. Check the clock of this machine"
         )
     return response
 

@@ -39,9 +39,7 @@ class OpenDispatch:
 
     @property
     def cached_bytes(self) -> int:
-        if self.dispatch is None:
-            return 0
-        return _body_bytes(self.dispatch)
+        return 0 if self.dispatch is None else _body_bytes(self.dispatch)
 
 
 class OpenDispatches:
@@ -70,8 +68,7 @@ class OpenDispatches:
     def apply(self, committed: CommittedDecision) -> None:
         """Apply a decision. Each partition's decisions must arrive in order."""
         decision = committed.decision
-        # For example, a malformed event or an unknown call_id.
-        if decision.status is None:
+        if decision.status is None:  # no call is affected: for example, a malformed event or an unknown call_id
             return
         open_dispatch = self._by_call_id.get(decision.call_id)
         if open_dispatch is not None and ends_dispatch(decision, open_dispatch.action, open_dispatch.token):
@@ -98,17 +95,17 @@ class OpenDispatches:
     def _add(self, committed: CommittedDecision, dispatch: Dispatch) -> None:
         fits_in_cache = self._cached_bytes + _body_bytes(dispatch) <= self._max_cached_bytes
         open_dispatch = OpenDispatch(
-            committed.decision.call_id,
-            dispatch.action,
-            dispatch.tool,
-            FenceToken(dispatch.incarnation, dispatch.epoch),
-            committed.partition,
-            committed.offset,
-            committed.decision.seq,
-            committed.timestamp_ms,
-            dispatch.attempt,
-            dispatch.timeout_ms,
-            dispatch if fits_in_cache else None,
+            call_id=committed.decision.call_id,
+            action=dispatch.action,
+            tool=dispatch.tool,
+            token=FenceToken(dispatch.incarnation, dispatch.epoch),
+            partition=committed.partition,
+            offset=committed.offset,
+            seq=committed.decision.seq,
+            decided_at_ms=committed.timestamp_ms,
+            attempt=dispatch.attempt,
+            timeout_ms=dispatch.timeout_ms,
+            dispatch=dispatch if fits_in_cache else None,
         )
         self._cached_bytes += open_dispatch.cached_bytes
         self._by_call_id[open_dispatch.call_id] = self._new[open_dispatch.call_id] = open_dispatch
@@ -133,9 +130,7 @@ class OpenDispatches:
     def get(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
         """Return the call's open dispatch if it has this token, otherwise None."""
         open_dispatch = self._by_call_id.get(call_id)
-        if open_dispatch is not None and open_dispatch.token == token:
-            return open_dispatch
-        return None
+        return open_dispatch if open_dispatch is not None and open_dispatch.token == token else None
 
     def pop_cached_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch | None:
         """Evict and return the full dispatch, or return None if it is not cached."""

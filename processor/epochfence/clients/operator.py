@@ -96,8 +96,8 @@ class Operator:
                     await planner.settled("order/42", within_ms=30_000)
                 operator = Operator(connection, "support")
                 assert [call.call_id for call in await operator.standing()] == ["order/42"]
-                async for found in operator.done("order/42"):  # an operator has refunded it by hand
-                    print(found.decision.verdict)
+                async for committed in operator.done("order/42"):  # an operator has refunded it by hand
+                    print(committed.decision.verdict)
                 assert await operator.standing() == []
 
         asyncio.run(main())
@@ -149,10 +149,7 @@ class Operator:
 
         `again` is the decision that dispatched the undo. This sends the watchdog's timeout ahead of its deadline.
         """
-        now_ms = self._connection.now_ms()
-        event = Timeout(
-            new_id(), again.call_id, again.live_epoch, again.incarnation, Cause.WATCHDOG, self._name, now_ms
-        )
+        event = self._build_timeout(again, Cause.WATCHDOG)
         with self._connection.watch(again.call_id) as watch:
             return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
@@ -205,18 +202,16 @@ class Operator:
         Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late result or a
         new epoch. Raises UsageError if the note is too long.
         """
-        async for committed in self._close(
-            call_id, self._format_reason(ReasonCode.UNDONE_BY_HAND, note), new_id(), reviewed
-        ):
+        reason = self._format_reason(ReasonCode.UNDONE_BY_HAND, note)
+        async for committed in self._close(call_id, reason, new_id(), reviewed):
             yield committed
 
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
-        async for committed in self._close(
-            call_id, self._format_reason(ReasonCode.KEPT, note), KEPT_EXECUTION_ID, reviewed
-        ):
+        reason = self._format_reason(ReasonCode.KEPT, note)
+        async for committed in self._close(call_id, reason, KEPT_EXECUTION_ID, reviewed):
             yield committed
 
     async def _close(
@@ -236,7 +231,8 @@ class Operator:
             state = state_response.decision
             if reviewed is not None and _has_changed(reviewed, state):
                 closing = await self._describe_closing(state_response)
-                raise CallChangedError(f"call {call_id!r} has changed since it was listed{closing and f' ({closing})'}")
+                detail = f" ({closing})" if closing else ""
+                raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
             # A call with only a reported effect is already closed, so it needs a new epoch before it accepts an OK.
             needs_new_epoch = not needs_operator(state) and not await self._is_being_closed(state_response)
             tracker = _ChangeTrackingWatch(watch)
@@ -300,30 +296,26 @@ class Operator:
             raise _build_nothing_to_resolve_error(decision)
         return state_response
 
+    def _build_timeout(self, state: Decision, cause: Cause, reason: str = "") -> Timeout:
+        now_ms = self._connection.now_ms()
+        return Timeout(new_id(reason), state.call_id, state.live_epoch, state.incarnation, cause, self._name, now_ms)
+
     async def _send_fence(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
-        event = Timeout(
-            new_id(reason_code),
-            state.call_id,
-            state.live_epoch,
-            state.incarnation,
-            Cause.OPERATOR,
-            self._name,
-            self._connection.now_ms(),
-        )
+        event = self._build_timeout(state, Cause.OPERATOR, reason_code)
         return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
     async def _send_ok(self, watch: Watch, state: Decision, reason: str, execution_id: str) -> CommittedDecision:
         assert state.incarnation is not None, "a call that waits for a person has been opened"
         event = Compensation(
-            new_id(reason),
-            state.call_id,
-            state.live_epoch,
-            state.incarnation,
-            execution_id,
-            Outcome.OK,
-            None,
-            self._name,
-            self._connection.now_ms(),
+            event_id=new_id(reason),
+            call_id=state.call_id,
+            epoch=state.live_epoch,
+            incarnation=state.incarnation,
+            execution_id=execution_id,
+            outcome=Outcome.OK,
+            payload=None,
+            source=self._name,
+            occurred_at_ms=self._connection.now_ms(),
         )
         return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
@@ -363,24 +355,19 @@ class _IdleTimer:
     async def next_decision(self, watch: Watch) -> CommittedDecision | None:
         """Return the watch's next decision, or None once the timer expires."""
         clock = asyncio.get_running_loop().time
-        while (
-            self._last_activity_s is not None and (remaining_s := self._last_activity_s + self._timeout_s - clock()) > 0
-        ):
+        while self._last_activity_s is not None and (wait_s := self._last_activity_s + self._timeout_s - clock()) > 0:
             try:
-                async with timeout(remaining_s):
+                async with timeout(wait_s):
                     committed = await watch.next()
             except TimeoutError:
-                # Another call may have reset the timer.
-                continue
+                continue  # another call may have reset the timer
             self._last_activity_s = clock()
             return committed
         return None
 
 
 def _waiting_since_ms(record: CallRecord) -> int:
-    if record.closed_at_ms is None:
-        return record.live_since_ms
-    return record.closed_at_ms
+    return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
 
 
 def _may_have_reported_effect(decision: Decision) -> bool:

@@ -39,15 +39,7 @@ from epochfence.clients.planner_call import (
 )
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
-from epochfence.protocol.events import (
-    MAX_MAX_EPOCHS,
-    MAX_TIMEOUT_MS,
-    MIN_MAX_EPOCHS,
-    Event,
-    Result,
-    Timeout,
-    ToolCall,
-)
+from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 
 Value = TypeVar("Value")
@@ -243,7 +235,7 @@ class Planner:
         If the call was replayed, its live epoch is cancelled.
         """
         require_type(str, call_id=call_id)
-        state = await self._cancel_epoch(call_id, 1, None)
+        state = await self._cancel_epoch(call_id, epoch=1, incarnation=None)
         while isinstance(state, Permit):
             state = await self._cancel_epoch(call_id, state.epoch, state.incarnation)
         return state
@@ -374,9 +366,7 @@ class Planner:
         self, driver: CallDriver, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
         state = await driver.open(call, function, idempotent=idempotent)
-        if not isinstance(state, Permit):
-            return state
-        return await driver.wait_for_outcome(state)
+        return await driver.wait_for_outcome(state) if isinstance(state, Permit) else state
 
     def _watch(self, call_id: str) -> CallHistory:
         """Subscribe to a call's decisions. The caller must close the returned history."""
@@ -399,9 +389,8 @@ class Planner:
     async def _submit_result(
         self, permit: Permit, outcome: Outcome, payload: bytes | None, reason: str = ""
     ) -> PermitOrOutcome:
-        return await self._submit(
-            build_result_event(permit, outcome, payload, self.name, self._connection.now_ms(), reason)
-        )
+        event = build_result_event(permit, outcome, payload, self.name, self._connection.now_ms(), reason)
+        return await self._submit(event)
 
     def _build_tool_call(
         self,

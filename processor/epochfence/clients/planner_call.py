@@ -12,13 +12,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from epochfence.clients.call_state import (
-    ABANDONED_START_RIGHTS,
-    CallHistory,
-    DecisionMetadata,
-    find_winning_event_id,
-    new_start_claim_id,
-)
+from epochfence.clients.call_state import ABANDONED_START_RIGHTS, CallHistory, DecisionMetadata, new_start_claim_id
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection, Watch
@@ -40,6 +34,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.start_election import find_winning_event_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
@@ -49,6 +44,9 @@ from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 from epochfence.system.threads import NESTING_DEPTH
 
 log = Logger()
+
+_HELD_ELSEWHERE = "another's"
+"""Stands for the holder of a right to start that this planner cannot get. It matches no event_id."""
 
 
 def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
@@ -60,17 +58,9 @@ def build_result_event(
     permit: Permit, outcome: Outcome, payload: bytes | None, source: str, now_ms: int, reason: str = ""
 ) -> Result:
     """Build the event that reports a tool's outcome. `reason` explains an unknown outcome."""
-    return Result(
-        new_id(reason),
-        permit.call_id,
-        permit.epoch,
-        permit.incarnation,
-        permit.execution_id,
-        outcome,
-        payload,
-        source,
-        now_ms,
-    )
+    event_id = new_id(reason)
+    incarnation, epoch = permit.token
+    return Result(event_id, permit.call_id, epoch, incarnation, permit.execution_id, outcome, payload, source, now_ms)
 
 
 async def wait_for_decision(watch: Watch, deadline_s: float) -> CommittedDecision | None:
@@ -122,9 +112,8 @@ async def claim_unused_start_right(connection: Connection, call_id: str, source:
     holder_id = find_winning_event_id(decisions) if decisions else None
     if holder_id is None:
         return None
-    if holder_id == query.event_id or ABANDONED_START_RIGHTS.claim(holder_id):
-        return state
-    return None
+    has_start_right = holder_id == query.event_id or ABANDONED_START_RIGHTS.claim(holder_id)
+    return state if has_start_right else None
 
 
 class RunningTools:
@@ -216,9 +205,8 @@ class RunningTools:
 
     async def report_oversized(self, permit: Permit) -> None:
         """Report UNKNOWN instead of an oversized result. The planner cannot receive it, so the call is undone."""
-        unknown = build_result_event(
-            permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), ReasonCode.RESULT_TOO_LARGE
-        )
+        now_ms = self._connection.now_ms()
+        unknown = build_result_event(permit, Outcome.UNKNOWN, None, self._source, now_ms, ReasonCode.RESULT_TOO_LARGE)
         await retry(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:
@@ -264,17 +252,13 @@ class CallDriver:
         try:
             state = await self._history.submit(call, self._decision_timeout_ms)
             while isinstance(state, Permit):
-                holder_id: str | None = call.event_id
-                if not idempotent:
-                    holder_id = await self._find_start_right_holder(state)
+                holder_id = call.event_id if idempotent else await self._find_start_right_holder(state)
                 if isinstance(function, LoopBoundFunction) and function.is_loop_closed:
                     state = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
-                    return state
+                    return state  # `finally` reads `state`
                 if holder_id is not None:
                     has_start_right = holder_id in own_event_ids or ABANDONED_START_RIGHTS.claim(holder_id)
-                    if has_start_right:
-                        return await self._start_unless_fenced(state)
-                    return state
+                    return await self._start_unless_fenced(state) if has_start_right else state
                 # No event holds the right yet. Claim it, then check which claim was first.
                 query = build_state_query(call.call_id, self._source, self._connection.now_ms(), new_start_claim_id())
                 own_event_ids.add(query.event_id)
@@ -286,14 +270,11 @@ class CallDriver:
                 ABANDONED_START_RIGHTS.add(own_event_ids)
 
     async def _find_start_right_holder(self, permit: Permit) -> str | None:
-        """Return the event_id that holds the right to start, or None if it is unclaimed.
-
-        If this planner is not eligible to start the call, returns a sentinel that matches no event_id.
-        """
+        """Return the event_id that holds the right to start, or None if it is unclaimed."""
         decisions = await self._history.fetch_decision_metadata()
         first_dispatch = decisions[0].dispatch if decisions else None
         if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
-            return "another's"
+            return _HELD_ELSEWHERE
         return find_winning_event_id(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
@@ -315,14 +296,14 @@ class CallDriver:
             return
         function, call = self._local_tool
         run = ToolRun(
-            permit.call_id,
-            call.tool,
-            call.arguments,
-            permit.token,
-            permit.idempotency_key,
-            permit.execution_id,
-            permit.deadline_s,
-            attempt,
+            call_id=permit.call_id,
+            tool=call.tool,
+            arguments=call.arguments,
+            token=permit.token,
+            idempotency_key=permit.idempotency_key,
+            execution_id=permit.execution_id,
+            deadline_s=permit.deadline_s,
+            attempt=attempt,
         )
         self._tools.start(function, run, permit)
 

@@ -68,6 +68,5 @@ class ReadBarrier:
             self._request_done = None
 
     def _has_reached(self, end_offsets: Mapping[int, int]) -> bool:
-        return self._has_caught_up and all(
-            self._read_offsets.get(partition, 0) >= end for partition, end in end_offsets.items()
-        )
+        is_at_end = all(self._read_offsets.get(partition, 0) >= end for partition, end in end_offsets.items())
+        return self._has_caught_up and is_at_end

@@ -33,6 +33,9 @@ from epochfence.wire.jsonl import parse_event_line
 if TYPE_CHECKING:
     from epochfence.clients.connections.file_sender import FileSender
 
+__all__ = ["LINE_MAX_BYTES", "JsonLinesSender", "LineInput", "Sender"]
+
+_IDLE_POLL_S = 0.01
 _BACKPRESSURE_POLL_S = 0.1
 _FLUSH_STEP_S = 0.2
 _WAITING_MAX = 10_000
@@ -102,7 +105,7 @@ class Sender:
         return len(self._producer) + self._waiting_count
 
     def send(self, request_id: int, event: Event) -> None:
-        """Send an event. `number` identifies it in the `on_ack` or `on_failure` callback.
+        """Send an event. `request_id` identifies it in the `on_ack` or `on_failure` callback.
 
         Raises without sending: UsageError if the event is too large or write access is denied, EncodeError if a value
         cannot be encoded, and ClusterError if the producer has failed.
@@ -202,11 +205,6 @@ class Sender:
 # ---- JSON Lines input ------------------------------------------------------------------------------------------------
 
 
-__all__ = ["LINE_MAX_BYTES", "JsonLinesSender", "LineInput"]
-
-_IDLE_POLL_S = 0.01
-
-
 class JsonLinesSender:
     """Sends one event per line, numbered from 0, and counts acknowledgements by topic.
 
@@ -220,7 +218,7 @@ class JsonLinesSender:
         settings: Settings,
         bootstrap: str,
         on_ack: Callable[[Acknowledged], None],
-        on_warning: Callable[[int, str], None] = lambda number, why: None,
+        on_warning: Callable[[int, str], None] = lambda number, reason: None,
     ) -> None:
         self._on_ack = on_ack
         self._on_warning = on_warning
@@ -288,11 +286,9 @@ class JsonLinesSender:
     def _reject_line(self, error: EpochfenceError) -> None:
         """Flush the preceding lines, then raise the error for the current one."""
         self.finish()
-        raise _build_line_error(
-            self._lines_read,
-            error,
-            f"This line and the lines after it were not sent. {self._acknowledged_count} events before it were acknowledged",
-        )
+        count = self.acknowledged.total()
+        progress = f"This line and the lines after it were not sent. {count} events before it were acknowledged"
+        raise _build_line_error(self._lines_read, error, progress)
 
     def _raise_if_failed(self) -> None:
         if self._failure is None:
@@ -300,13 +296,8 @@ class JsonLinesSender:
         # Wait for the other events, so that the message has the right count.
         self._sender.flush()
         number, error = self._failure
-        raise _build_line_error(
-            number, error, f"{self._acknowledged_count} of the {self._lines_read} lines that were read are acknowledged"
-        )
-
-    @property
-    def _acknowledged_count(self) -> int:
-        return self.acknowledged.total()
+        progress = f"{self.acknowledged.total()} of the {self._lines_read} lines that were read are acknowledged"
+        raise _build_line_error(number, error, progress)
 
     def _record_ack(self, ack: Acknowledged) -> None:
         self.acknowledged[ack.topic] += 1

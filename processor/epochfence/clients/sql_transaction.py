@@ -49,17 +49,16 @@ _SQLITE_BUSY = 5
 def get_sqlstate(error: DBAPIError) -> str | None:
     """Return the error's SQLSTATE, or None. Each driver exposes it differently."""
     driver_error: Any = error.orig
-    state = getattr(driver_error, "sqlstate", None) or getattr(
-        driver_error, "pgcode", None
-    )  # psycopg and asyncpg; psycopg2
+    # psycopg and asyncpg have `sqlstate`, and psycopg2 has `pgcode`.
+    state = getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None)
     if state is None and driver_error.args:
-        (first_arg, *_) = driver_error.args
+        first_arg = driver_error.args[0]
         if isinstance(first_arg, dict):  # pg8000
             state = first_arg.get("C")
         elif isinstance(first_arg, int):  # MySQL's drivers
             state = _SQLSTATE_BY_MYSQL_CODE.get(first_arg)
     if state is None and getattr(driver_error, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY:
-        return "55P03"
+        return "55P03"  # a lock timeout. The mask reduces SQLite's extended code to its primary code
     return state
 
 
@@ -149,11 +148,7 @@ def _configure_prepared_statements(connection: Connection, use_prepared: bool) -
 
 
 def _is_unavailable(error: DBAPIError, state: str | None, connecting: bool) -> bool:
-    if (
-        error.connection_invalidated
-        or state == _READ_ONLY
-        or (state is not None and state.startswith(_UNAVAILABLE_STATE_PREFIXES))
-    ):
+    if error.connection_invalidated or state == _READ_ONLY or (state or "").startswith(_UNAVAILABLE_STATE_PREFIXES):
         return True
     # If a connection fails, psycopg gives no SQLSTATE.
     return connecting and state is None and isinstance(error, OperationalError | InterfaceError)

@@ -168,8 +168,7 @@ def _require_header(headers: Mapping[str, str], name: str) -> str:
 
 
 def _validate_fields(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
-    # Formatting raises if the token is out of range.
-    token.text()
+    token.text()  # raises if the token is out of range
     _validate_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _validate_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return Carried(call_id, token, idempotency_key)

@@ -21,9 +21,7 @@ _SPAN_IDS_PATTERN = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
 def _get_trace_module() -> Any:
     """Return `opentelemetry.trace`, or None if it is not imported or another thread is still importing it."""
     module = sys.modules.get("opentelemetry.trace")
-    if not hasattr(module, "get_tracer"):
-        return None
-    return module
+    return module if hasattr(module, "get_tracer") else None
 
 
 def is_tracing() -> bool:
@@ -69,12 +67,9 @@ def annotate_span(*, is_error: bool = False, **attributes: str) -> None:
 def get_span_labels() -> dict[str, str]:
     """Return the current span's ids as call labels, or {} if there is no span."""
     trace = _get_trace_module()
-    if trace is None or not (span_context := trace.get_current_span().get_span_context()).is_valid:
+    if trace is None or not (context := trace.get_current_span().get_span_context()).is_valid:
         return {}
-    return {
-        TRACE_ID: f"{span_context.trace_id:032x}",
-        SPAN_ID: f"{span_context.span_id:016x}-{span_context.trace_flags:02x}",
-    }
+    return {TRACE_ID: f"{context.trace_id:032x}", SPAN_ID: f"{context.span_id:016x}-{context.trace_flags:02x}"}
 
 
 def _parse_parent_context(trace: Any, call_labels: Mapping[str, str]) -> Any:

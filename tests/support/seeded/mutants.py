@@ -16,13 +16,14 @@ from statistics import median
 from typing import Any
 from unittest import mock
 
-from epochfence.clients import call_state, planner_call
+from epochfence.clients import planner_call
 from epochfence.clients.gateway import ToolGateway
 from epochfence.engine import timeout_gate
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord, LogRecord
+from epochfence.protocol.conventions.start_election import find_winning_event_id
 from tests.support.mutants.catalogue import ENGINE
 from tests.support.mutants.swap import in_place
 from tests.support.seeded import processor
@@ -84,7 +85,7 @@ def _moves_the_barrier(gate: Any, number: int, barrier: Any, first_undecided: in
 
 def _newest_question(told: Any) -> Any:
     questions = [heard.event_id for heard in told if heard.event_id.startswith("run/")]
-    return questions[-1] if questions else call_state.find_winning_event_id(told)
+    return questions[-1] if questions else find_winning_event_id(told)
 
 
 ROOM: dict[str, Callable[[], Any]] = {
