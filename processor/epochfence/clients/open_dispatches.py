@@ -135,7 +135,8 @@ class OpenDispatches:
     def pop_cached_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch | None:
         """Evict and return the full dispatch, or return None if it is not cached."""
         dispatch = open_dispatch.dispatch
-        self._cached_bytes -= open_dispatch.cached_bytes
+        if self._by_call_id.get(open_dispatch.call_id) is open_dispatch:  # otherwise `_drop` has freed its bytes
+            self._cached_bytes -= open_dispatch.cached_bytes
         open_dispatch.dispatch = None
         return dispatch
 
