@@ -9,6 +9,8 @@ The last two checks use this process's view of the log, so they first wait for i
 
 A synchronous tool also needs a thread slot. The slot is acquired last, without leaving the resource queues, so that
 calls blocked on a busy resource cannot exhaust the tool's threads.
+
+`deadline_s` is a time on the event loop's clock, or NO_WAIT (None) for a non-blocking check.
 """
 
 import asyncio
@@ -70,7 +72,7 @@ class EarlierCallWait:
     async def admit(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
         """Return the free resources once the call is unblocked and has a slot. Raise BusyError at the deadline.
 
-        Without a deadline, return None instead of waiting. Also return None after waiting for a slot: the caller must
+        With NO_WAIT, return None instead of waiting. Also return None after waiting for a slot: the caller must
         check everything again, since another replica may even have made the call meanwhile.
         """
         if self._is_overloaded and deadline_s is not None:
@@ -112,7 +114,7 @@ class EarlierCallWait:
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
         """Wait until no other unfinished call has one of the `alone_on` targets. Local calls queue in order.
 
-        Raise BusyError at the deadline. Without a deadline, return False instead of waiting.
+        Raise BusyError at the deadline. With NO_WAIT, return False instead of waiting.
         """
         targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
         scope, digest = targets[0]
@@ -149,7 +151,7 @@ class EarlierCallWait:
         run = self._open_calls.runs.get(call_id)
         if run is not None:
             return run.is_aborted
-        if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeouts_ms[0]:
+        if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms:
             return True
         tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation
@@ -162,12 +164,11 @@ class EarlierCallWait:
             await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
         async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states:
             async for state in states:
-                # A refused undo is not retried, so there is nothing more to wait for.
-                if is_settled(state) or (
-                    isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state)
-                ):
+                if is_settled(state):
                     break
-            else:
+                if isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state):
+                    break  # a refused undo is not retried, so there is nothing more to wait for
+            else:  # the deadline has passed
                 if call_id in self._open_calls.calls:
                     raise BusyError(call_id)
         self._open_calls.drop_target(call_id)

@@ -44,9 +44,7 @@ def choose_alert_action(
 
     A later notification supersedes earlier ones, so a lagging replica does not send an alert after its all-clear.
     """
-    if newest is None or newest.at_ms <= started_ms:
-        return AlertAction.SEND
-    if newest.entry.seq < alert.seq:
+    if newest is None or newest.at_ms <= started_ms or newest.entry.seq < alert.seq:
         return AlertAction.SEND
     if newest.entry.is_sent:
         return AlertAction.SKIP
@@ -102,9 +100,8 @@ class AlertDeduplicator:
         """Send the alert unless another replica has. Return False while another replica holds the lease."""
         decision = cause.decision
         call_alerts = replica_coordination.alert_ledger(CallRef(decision.call_id, decision.incarnation or 0))
-        ledger = self._call_log.ledger(
-            replace(call_alerts, name=f"{call_alerts.name}/{fingerprint_callback(self._callback)}")
-        )
+        name = f"{call_alerts.name}/{fingerprint_callback(self._callback)}"
+        ledger = self._call_log.ledger(replace(call_alerts, name=name))
         alert = AlertDelivery(decision.seq)
         action = await self._claim(ledger, alert)
         if action is not AlertAction.SEND:
@@ -119,13 +116,13 @@ class AlertDeduplicator:
         return True
 
     async def _claim(self, ledger: TypedLedger[AlertDelivery], alert: AlertDelivery) -> AlertAction:
+        """Try to take the lease by compare-and-set. Decide again whenever another replica appends first."""
         with suppress(EpochfenceError, TimeoutError):
             async with timeout(_LEDGER_TIMEOUT_S):
                 head = await ledger.fetch_head()
                 while head is not None and not head.accepted and not head.closed:
-                    action = choose_alert_action(
-                        alert, await ledger.read_newest_record(head), self._started_ms, head.now_ms
-                    )
+                    newest = await ledger.read_newest_record(head)
+                    action = choose_alert_action(alert, newest, self._started_ms, head.now_ms)
                     if action is not AlertAction.SEND:
                         return action
                     head = await ledger.append(replace(alert, lease_ms=_LEASE_MS), expect=head.count)

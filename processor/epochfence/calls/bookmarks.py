@@ -43,12 +43,8 @@ class Bookmark:
         `1a2b3c4d-17/9/4/p6` means: ledger `1a2b3c4d-17`, 9 entries seen, entry 4 unreported, entry 6 awaiting its
         outcome.
         """
-        parts = [
-            _format_ledger_id(head),
-            self.seen_count,
-            *self.unreported,
-            *(f"p{position}" for position in self.awaiting_outcome),
-        ]
+        awaiting = [f"p{position}" for position in self.awaiting_outcome]
+        parts = [_format_ledger_id(head), self.seen_count, *self.unreported, *awaiting]
         return "/".join(map(str, parts))
 
 

@@ -71,9 +71,7 @@ def parse_json_object(payload: bytes | None) -> dict[str, Any]:
         parsed = json.loads(payload or b"{}")
     except ValueError:
         return {}
-    if isinstance(parsed, dict):
-        return parsed
-    return {}
+    return parsed if isinstance(parsed, dict) else {}
 
 
 def to_call_ref(state: OpenedState) -> CallRef:
@@ -118,8 +116,8 @@ class CallLog:
         """How far the log's clock is ahead of this machine's."""
         self._loop_clock_offset_ms = -math.inf
         """The same offset from the event loop's monotonic clock."""
-        self._cached_tool_call: tuple[int, int, ToolCall] | None = None
-        """(partition, incarnation, event) of the last ToolCall fetched."""
+        self._tool_call_cache: dict[tuple[int, int], ToolCall] = {}
+        """Only the last ToolCall fetched, keyed by (partition, offset)."""
         self.retention_ms: int | None = None
         """The processor's setting. None until the first ledger response."""
         self.max_body_bytes: int | None = None
@@ -150,9 +148,7 @@ class CallLog:
     @property
     def open_call_keep_ms(self) -> int:
         """Extra retention, beyond `retention_ms`, for a ledger that an undo may need."""
-        if not self.expires_by_time:
-            return 0
-        return OPEN_CALL_KEEP_MS
+        return OPEN_CALL_KEEP_MS if self.expires_by_time else 0
 
     def now_ms(self) -> int:
         """Estimate the log's clock from ledger responses. The estimate lags by the fastest response's latency."""
@@ -199,13 +195,13 @@ class CallLog:
     async def fetch_tool_call(self, call_id: str, incarnation: int) -> ToolCall:
         """Return the event that opened the call. The incarnation is that event's offset."""
         partition = partition_for_key(call_id.encode(), self.connection.partition_count)
-        if self._cached_tool_call is not None and self._cached_tool_call[:2] == (partition, incarnation):
+        if (partition, incarnation) in self._tool_call_cache:
             # A common hit: an undo needs the event that its rollback has just fetched.
-            return self._cached_tool_call[2]
+            return self._tool_call_cache[partition, incarnation]
         try:
             async with timeout(self.answer_timeout_ms / 1000):
                 call = await self.connection.tool_call(partition, incarnation)
-            self._cached_tool_call = partition, incarnation, call
+            self._tool_call_cache = {(partition, incarnation): call}
             return call
         except TimeoutError:
             raise ClusterError(f"call {call_id!r} could not be read in time") from None
@@ -308,9 +304,9 @@ class CallLog:
         sent_ms = int(clock() * 1000)
         head = await request
         received_ms = int(clock() * 1000)
-        self._loop_clock_offset_ms = min(
-            max(self._loop_clock_offset_ms, head.now_ms - received_ms), head.now_ms - sent_ms
-        )
+        min_offset_ms = head.now_ms - received_ms
+        max_offset_ms = head.now_ms - sent_ms
+        self._loop_clock_offset_ms = min(max(self._loop_clock_offset_ms, min_offset_ms), max_offset_ms)
         self._wall_clock_offset_ms = received_ms + int(self._loop_clock_offset_ms) - self.connection.now_ms()
         self._no_ledgers_until_s = -math.inf
         self.retention_ms = head.retention_ms
@@ -338,10 +334,9 @@ class TypedLedger(Generic[EntryType]):
             keep_ms += self._call_log.open_call_keep_ms
         if self._ledger.min_keep_ms and self._call_log.is_expiry_expected:
             keep_ms = max(keep_ms, self._ledger.min_keep_ms)
+        name = self._ledger.name
         head = await self._call_log.send_if_supported(
-            lambda: self._client.append(
-                self._ledger.name, _encode_json(entry.to_fields()).encode(), expect=expect, keep_ms=keep_ms
-            )
+            lambda: self._client.append(name, _encode_json(entry.to_fields()).encode(), expect=expect, keep_ms=keep_ms)
         )
         # The response may reveal that the log expires entries after all. If so, extend the retention now.
         if keep_ms < self._ledger.min_keep_ms and self._call_log.expires_by_time:
@@ -392,12 +387,8 @@ class TypedLedger(Generic[EntryType]):
 
     async def fetch_newest_entry(self) -> EntryType | None:
         newest = await self.read_newest_record(await self.fetch_head())
-        if newest is None:
-            return None
-        return newest.entry
+        return None if newest is None else newest.entry
 
     def _parse(self, raw: LedgerEntry) -> LedgerRecord[EntryType] | None:
         entry = self._ledger.parse(parse_json_object(raw.body))
-        if entry is None:
-            return None
-        return LedgerRecord(raw.number, raw.at_ms, entry)
+        return None if entry is None else LedgerRecord(raw.number, raw.at_ms, entry)

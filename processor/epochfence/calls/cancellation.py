@@ -38,11 +38,9 @@ async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> C
 async def _cancel_live_epoch(call_log: CallLog, state: Compensating) -> CallState:
     """Send a cancellation. Its decision wakes everyone waiting for the result, and shows users the abort."""
     now_ms = call_log.connection.now_ms()
-    timeout_event = Timeout(
-        new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms
-    )
+    event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms)
     with CallHistory(call_log.connection, state.call_id, with_reason=False) as history:
-        return require_known(await history.submit(timeout_event, call_log.answer_timeout_ms))
+        return require_known(await history.submit(event, call_log.answer_timeout_ms))
 
 
 async def _wait_until_kept(call_log: CallLog, call_id: str) -> CallState:

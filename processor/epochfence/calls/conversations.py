@@ -5,15 +5,17 @@ fall behind it: if an agent books a flight and crashes before saving the result,
 `fetch_updates` compares the two, starting at the history's `Bookmark`, and reports each change once:
 
 1. A call that is missing from the history is reported in its current state.
-2. A call reported as in progress or unknown (a `CallUnreported` entry) is reported again on completion, and on escalation
-   unless the first message mentioned that. A call reported as not done is reported again only if its undo fails.
+2. A call reported as in progress or unknown is *awaited* (a `CallUnreported` entry). It is reported again on
+   completion, and on escalation unless the first message mentioned that. A call reported as not done is reported again
+   only if its undo fails.
 3. A rollback of a successful call is reported when the undo starts and when it completes.
 4. A call that left no effect may be retried, unless the conversation has already retried it.
 5. A conversation that receives the result of another conversation's keyed call is also notified of its undo.
 6. A keyed call can have several requests. If the history has any of them, rules 2 and 3 apply even if another is
    missing.
 
-`Permit` is the state of an open call. A *finishing* call is completed instead of undone after a timeout.
+`Seen` is one call, and `Unseen` the updates to report. `Permit` is the state of an open call. A *keyed* call is shared
+by all requests with its business key. A *finishing* call is completed instead of undone after a timeout.
 """
 
 import asyncio
@@ -30,15 +32,12 @@ from epochfence.calls.call_log import (
     CallState,
     LedgerRecord,
     OpenedState,
-    TypedLedger,
     has_no_effect,
     is_settled,
     to_call_ref,
-    to_label,
 )
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun, read_valid_records
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
-from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import find_first_requests, to_listed_call
 from epochfence.calls.rollback.holding import record_reuse
@@ -74,7 +73,10 @@ from epochfence.protocol.events import ToolCall
 IsMissing = Callable[[dict[str, Any]], bool | None]
 """Given a request's ledger fields, return whether its result is missing from the history. None: check next time."""
 
-_MAX_CLOCK_SKEW_MS = 60_000
+_Record = LedgerRecord[ConversationEntry]
+_RequestRecord = LedgerRecord[CallRequested]
+_AwaitedRecord = LedgerRecord[CallUnreported]
+
 _OPEN_TIMEOUT_MS = 60_000
 _REQUERY_INTERVAL_S = 30
 _IN_PROGRESS_OUTCOMES = (None, AttemptOutcome.KEPT)
@@ -167,7 +169,7 @@ async def read_pending_records(
     head: LedgerHead,
     bookmark: str | None,
     exclusive_run: ExclusiveRun | None = None,
-) -> list[LedgerRecord[ConversationEntry]]:
+) -> list[_Record]:
     """Return the agent's records after the bookmark, plus the earlier ones that the bookmark lists as pending."""
     old_bookmark = Bookmark.parse(bookmark, head)
     pending = {*old_bookmark.unreported, *old_bookmark.awaiting_outcome}
@@ -205,9 +207,7 @@ class _UpdateCollector:
         self._undo_by_missing_id: dict[str, OpenedState | None] = {}
         """The calls handled under rule 1, each with the state of its undo call, if any."""
 
-    async def collect(
-        self, records: list[LedgerRecord[ConversationEntry]], agent: str, is_missing: IsMissing
-    ) -> Unseen:
+    async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> Unseen:
         delivered_ids = _find_delivered_ids([record.entry for record in records], is_missing)
         requests = find_first_requests(records, agent)
         awaited_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
@@ -229,83 +229,63 @@ class _UpdateCollector:
         return self._updates
 
     async def _exclude_known_keyed_calls(
-        self, missing: list[LedgerRecord[CallRequested]], is_request_missing: Callable[[CallRequested], bool | None]
+        self, missing: list[_RequestRecord], is_request_missing: Callable[[CallRequested], bool | None]
     ) -> None:
         """Rule 6: stop treating a keyed call as missing if the history has another request for it.
 
         Calls already in `Unseen.lost` stay there, since they are about to be restored to the history.
         """
-        restored_ids = {logged_call.call.call_id for logged_call in self._updates.lost}
-        keyed_by_id = {
-            record.entry.call_id: record for record in missing if record.entry.call_id.startswith(ledgers.KEY_PREFIX)
-        }
-        if keyed_by_id.keys() <= restored_ids:
+        restored_ids = {lost.call.call_id for lost in self._updates.lost}
+        position_by_id = {record.entry.call_id: record.number for record in missing}
+        keyed_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - restored_ids
+        if not keyed_ids:
             return
-        for other_record in await self._call_log.ledger(ledgers.conversation(self._conversation)).read_records(
-            self._head
-        ):
-            entry = other_record.entry
-            if (
-                not isinstance(entry, CallRequested)
-                or entry.call_id not in keyed_by_id
-                or entry.call_id in restored_ids
-            ):
-                continue
-            is_seen = (
-                other_record.number <= self._old_bookmark.seen_count
-                and other_record.number not in self._old_bookmark.unreported
-            )
-            if other_record.number != keyed_by_id[entry.call_id].number and (
-                is_seen or is_request_missing(entry) is False
-            ):
-                self._undo_by_missing_id.pop(entry.call_id, None)
+        bookmark = self._old_bookmark
+        ledger = self._call_log.ledger(ledgers.conversation(self._conversation))
+        for record in await ledger.read_records(self._head):
+            entry = record.entry
+            if isinstance(entry, CallRequested) and entry.call_id in keyed_ids:
+                is_other_request = record.number != position_by_id[entry.call_id]
+                was_reported = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
+                if is_other_request and (was_reported or is_request_missing(entry) is False):
+                    self._undo_by_missing_id.pop(entry.call_id, None)
         undone = self._updates.lost_and_undone
-        undone[:] = [logged_call for logged_call in undone if logged_call.call.call_id in self._undo_by_missing_id]
+        self._updates.lost_and_undone = [lost for lost in undone if lost.call.call_id in self._undo_by_missing_id]
 
     async def _collect_outcomes(
-        self,
-        records: list[LedgerRecord[ConversationEntry]],
-        requests: list[LedgerRecord[CallRequested]],
-        delivered_ids: set[str],
+        self, records: list[_Record], requests: list[_RequestRecord], delivered_ids: set[str]
     ) -> None:
         """Apply rules 2 to 5. `delivered_ids` are calls whose outcome is already in the history as a tool result."""
-        awaited_by_id: dict[str, LedgerRecord[CallUnreported]] = {}
-        escalation_reported_ids: set[str] = set()
         rollback_by_id: dict[str, LedgerRecord[CallRolledBack | CallUnreported]] = {}
         for record in records:
-            number = record.number
-            at_ms = record.at_ms
-            entry = record.entry
-            if isinstance(entry, CallRolledBack):
-                rollback_by_id[entry.call_id] = LedgerRecord(number, at_ms, entry)
-            elif isinstance(entry, CallUnreported):
-                awaited_by_id[entry.call_id] = _choose_awaited_record(
-                    awaited_by_id.get(entry.call_id), LedgerRecord(number, at_ms, entry)
-                )
-                if entry.expects_escalation or number in self._old_bookmark.awaiting_outcome:
-                    escalation_reported_ids.add(entry.call_id)
-        for call_id, awaited_record in awaited_by_id.items():
-            if call_id in delivered_ids or self._is_handled_as_missing(awaited_record):
+            if isinstance(record.entry, CallRolledBack):
+                rollback_by_id[record.entry.call_id] = LedgerRecord(record.number, record.at_ms, record.entry)
+        escalated_ids = self._find_reported_escalations(records)
+        awaited_by_id = _index_awaited_calls(records)
+        for call_id, awaited in awaited_by_id.items():
+            if call_id in delivered_ids or self._is_handled_as_missing(awaited):
                 continue
             state = await self._call_log.fetch_state(call_id)
-            if awaited_record.entry.expects_undo and call_id not in escalation_reported_ids and has_no_effect(state):
-                continue
+            if awaited.entry.expects_undo and call_id not in escalated_ids and has_no_effect(state):
+                continue  # it was reported as not done, which is now true
             if await self._subscribe_to_undo(state):
-                await self._collect_awaited(
-                    awaited_record, state, is_escalation_reported=call_id in escalation_reported_ids
-                )
+                await self._collect_awaited(awaited, state, is_escalation_reported=call_id in escalated_ids)
             else:
-                rollback_by_id.setdefault(
-                    call_id, LedgerRecord(awaited_record.number, self._head.now_ms, awaited_record.entry)
-                )
+                rollback_by_id.setdefault(call_id, LedgerRecord(awaited.number, self._head.now_ms, awaited.entry))
         for update in self._updates.ends:
-            later_requests = [
-                request for request in requests if request.number > awaited_by_id[update.call.call_id].number
-            ]
-            if not update.may_stand and await self._has_duplicate_with_effect(update.call, later_requests):
+            if not update.may_stand and await self._was_retried(update, requests):
                 self._updates.made_again.add(update.call.call_id)
-        for rollback_record in rollback_by_id.values():
-            await self._collect_rolled_back(rollback_record)
+        for rollback in rollback_by_id.values():
+            await self._collect_rolled_back(rollback)
+
+    def _find_reported_escalations(self, records: list[_Record]) -> set[str]:
+        """Return the ids of the calls whose escalation the model has been told about, or told to expect."""
+        return {
+            record.entry.call_id
+            for record in records
+            if isinstance(record.entry, CallUnreported)
+            and (record.entry.expects_escalation or record.number in self._old_bookmark.awaiting_outcome)
+        }
 
     async def _subscribe_to_undo(self, state: CallState | None) -> bool:
         """Rule 5: subscribe to the rollback of another conversation's keyed call.
@@ -315,7 +295,7 @@ class _UpdateCollector:
         if not isinstance(state, Committed):
             return True
         labels = (await self._call_log.fetch_tool_call(state.call_id, state.incarnation)).labels
-        if KEY_LABEL not in labels or labels.get(CONVERSATION_LABEL) == to_label(self._conversation):
+        if KEY_LABEL not in labels or labels.get(CONVERSATION_LABEL) == ledgers.to_label(self._conversation):
             return True
         holds = await record_reuse(self._call_log, state, self._conversation, None)
         return not holds.is_withheld
@@ -324,17 +304,15 @@ class _UpdateCollector:
         """Return whether an entry's ToolCall may still be in transit. After that, its writer is presumed dead."""
         return self._head.now_ms - entry_ms < _OPEN_TIMEOUT_MS
 
-    async def _collect_missing(self, request: LedgerRecord[CallRequested]) -> None:
+    async def _collect_missing(self, request: _RequestRecord) -> None:
         """Rule 1: add a missing call to the updates, or bookmark it as unreported if it is open or may yet open."""
         call_log = self._call_log
         call_id = request.entry.call_id
         self._undo_by_missing_id[call_id] = None
         if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
-        parent_state = await _find_unsettled_parent(
-            call_log, request.entry.parent_id, self._parent_ids, self._deadline_s
-        )
-        if isinstance(parent_state, Permit):
+        parent = await _find_unsettled_parent(call_log, request.entry.parent_id, self._parent_ids, self._deadline_s)
+        if isinstance(parent, Permit):
             self._new_bookmark.unreported.append(request.number)
             return
         state: CallState | None = await _wait_while_open(call_log, call_id, self._deadline_s)
@@ -349,9 +327,9 @@ class _UpdateCollector:
             del self._undo_by_missing_id[call_id]
             return
         self._undo_by_missing_id[call_id] = missing.undo
-        self._updates.add_lost(missing, parent_state)
+        self._updates.add_lost(missing, parent)
 
-    async def _wait_for_superseded_call(self, request: LedgerRecord[CallRequested]) -> None:
+    async def _wait_for_superseded_call(self, request: _RequestRecord) -> None:
         """Wait for a superseded agent run's call to open and complete, so that the model does not repeat it.
 
         Only the call's own deadline bounds the wait. The periodic query detects a log outage.
@@ -360,7 +338,6 @@ class _UpdateCollector:
         entry = request.entry
         now_s = asyncio.get_running_loop().time
         age_s = (self._head.now_ms - request.at_ms) / 1000
-        state = None
         async with aclosing(call_log.watch_states(entry.call_id, now_s() + CALL_OPEN_TIMEOUT_S - age_s)) as states:
             async for state in states:
                 if state is not None:
@@ -381,29 +358,29 @@ class _UpdateCollector:
         state = None
         async with aclosing(call_log.watch_states(aborted.call_id, self._deadline_s, with_reason=True)) as states:
             async for state in states:
-                if (
-                    not isinstance(state, Compensating)
-                    or await read_attempt_outcome(call_log, to_call_ref(state)) not in _IN_PROGRESS_OUTCOMES
-                ):
+                if not isinstance(state, Compensating):
+                    return state
+                if await read_attempt_outcome(call_log, to_call_ref(state)) not in _IN_PROGRESS_OUTCOMES:
                     return state
         assert isinstance(state, Compensating), "the wait has ended"
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
 
-    def _is_handled_as_missing(self, awaited_record: LedgerRecord[CallUnreported]) -> bool:
-        """Return whether rule 1 covers the call: it is being restored, or the history never had its interim result."""
-        call_id = awaited_record.entry.call_id
-        if awaited_record.number > self._old_bookmark.seen_count:
+    def _is_handled_as_missing(self, awaited: _AwaitedRecord) -> bool:
+        """Return whether rule 1 covers the call, so that rule 2 must not report it again."""
+        call_id = awaited.entry.call_id
+        if awaited.number > self._old_bookmark.seen_count:
+            # If the call is missing from the history, so is its interim result.
             return call_id in self._undo_by_missing_id
-        return any(missing.call.call_id == call_id for missing in self._updates.lost)
+        # The history has the interim result, which needs an update unless the call is being restored.
+        return any(lost.call.call_id == call_id for lost in self._updates.lost)
 
     async def _collect_awaited(
-        self, awaited_record: LedgerRecord[CallUnreported], state: CallState | None, *, is_escalation_reported: bool
+        self, awaited: _AwaitedRecord, state: CallState | None, *, is_escalation_reported: bool
     ) -> None:
         """Rule 2: report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
         state, undo = await self._call_log.fetch_with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
-            # A rollback has its own entry (rule 3).
-            return
+            return  # a rollback has its own entry (rule 3)
         if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
@@ -411,23 +388,22 @@ class _UpdateCollector:
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-            self._updates.ends.append(Seen(awaited_record.entry.to_fields(), call, state, None, awaited_record.number))
+            self._updates.ends.append(Seen(awaited.entry.to_fields(), call, state, None, awaited.number))
         if has_ended:
             return
         if is_escalation_reported or is_new_escalation:
-            self._new_bookmark.awaiting_outcome.append(awaited_record.number)
+            self._new_bookmark.awaiting_outcome.append(awaited.number)
         else:
-            self._new_bookmark.unreported.append(awaited_record.number)
+            self._new_bookmark.unreported.append(awaited.number)
 
-    async def _has_duplicate_with_effect(self, call: ToolCall, requests: list[LedgerRecord[CallRequested]]) -> bool:
+    async def _was_retried(self, original: Seen, requests: list[_RequestRecord]) -> bool:
+        """Rule 4: return whether a later request with the same tool and arguments may have an effect."""
         for request in requests:
-            if request.entry.tool != call.tool:
-                continue
-            other = await _load_call(
-                self._call_log, request, self._conversation, await self._call_log.fetch_state(request.entry.call_id)
-            )
-            if other is not None and other.may_stand and other.call.arguments == call.arguments:
-                return True
+            if request.number > original.number and request.entry.tool == original.call.tool:
+                state = await self._call_log.fetch_state(request.entry.call_id)
+                retry = await _load_call(self._call_log, request, self._conversation, state)
+                if retry is not None and retry.may_stand and retry.call.arguments == original.call.arguments:
+                    return True
         return False
 
     async def _collect_rolled_back(self, record: LedgerRecord[CallRolledBack | CallUnreported]) -> None:
@@ -447,13 +423,15 @@ class _UpdateCollector:
             self._new_bookmark.awaiting_outcome.append(record.number)
 
 
-def _choose_awaited_record(
-    first: LedgerRecord[CallUnreported] | None, later: LedgerRecord[CallUnreported]
-) -> LedgerRecord[CallUnreported]:
-    """Pick the one record to bookmark for a call, preferring one whose caller needs the final outcome."""
-    if first is None or (first.entry.expects_undo and not later.entry.expects_undo):
-        return later
-    return first
+def _index_awaited_calls(records: list[_Record]) -> dict[str, _AwaitedRecord]:
+    """Return each call's first `CallUnreported` record, preferring one whose caller needs the final outcome."""
+    awaited_by_id: dict[str, _AwaitedRecord] = {}
+    for record in records:
+        if isinstance(entry := record.entry, CallUnreported):
+            first = awaited_by_id.get(entry.call_id)
+            if first is None or (first.entry.expects_undo and not entry.expects_undo):
+                awaited_by_id[entry.call_id] = LedgerRecord(record.number, record.at_ms, entry)
+    return awaited_by_id
 
 
 def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing) -> set[str]:
@@ -464,19 +442,14 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
     min_depth_by_id: dict[str, float] = {}
     for awaited in entries:
         if isinstance(awaited, CallUnreported):
-            min_depth_by_id[awaited.call_id] = min(
-                _get_nesting_depth(awaited.metadata), min_depth_by_id.get(awaited.call_id, math.inf)
-            )
+            depth = _get_nesting_depth(awaited.metadata)
+            min_depth_by_id[awaited.call_id] = min(depth, min_depth_by_id.get(awaited.call_id, math.inf))
     delivered_ids = set()
-    for reported in entries:
-        if (
-            not isinstance(reported, CallReported)
-            or reported.metadata is None
-            or is_missing(reported.to_request_dict())
-        ):
+    for entry in entries:
+        if not isinstance(entry, CallReported) or entry.metadata is None or is_missing(entry.to_request_dict()):
             continue
-        if _get_nesting_depth(reported.metadata) <= min_depth_by_id.get(reported.call_id, math.inf):
-            delivered_ids.add(reported.call_id)
+        if _get_nesting_depth(entry.metadata) <= min_depth_by_id.get(entry.call_id, math.inf):
+            delivered_ids.add(entry.call_id)
     return delivered_ids
 
 
@@ -488,18 +461,15 @@ def _get_nesting_depth(metadata: Fields) -> float:
 async def record_reported(call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[Seen]) -> None:
     """Record what the model was told: a finishing call's success, or an interim state to follow up on."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
-    for logged_call in reported_calls:
-        if isinstance(logged_call.state, Committed | Kept) and is_finishing(logged_call.call.labels):
-            await ledger.append(CallReported(logged_call.call.call_id, agent, None))
-        elif not isinstance(logged_call.state, Permit) and not is_final(logged_call.state):
-            request = ledgers.conversation(conversation).parse(logged_call.entry)
-            assert isinstance(request, CallRequested), "only a lost call is told before its end"
+    for reported in reported_calls:
+        state = reported.state
+        if isinstance(state, Committed | Kept) and is_finishing(reported.call.labels):
+            await ledger.append(CallReported(reported.call.call_id, agent, metadata=None))
+        elif not isinstance(state, Permit) and not is_final(state):
+            request = ledgers.conversation(conversation).parse(reported.entry)
+            assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
             awaited = CallUnreported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-            effect = (
-                classify_effect(logged_call.state, logged_call.facts)
-                if isinstance(logged_call.state, AbortedState)
-                else None
-            )
+            effect = classify_effect(state, reported.facts) if isinstance(state, AbortedState) else None
             is_escalated = effect is ReportedEffect.ESCALATED
             await ledger.append(replace(awaited, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
 
@@ -532,15 +502,12 @@ async def attach_parent_undo(call_log: CallLog, logged_call: Seen) -> Seen:
     """If a parent's undo will roll back this successful call, return a copy with the parent's state as `undo`."""
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
-    parent_state = await _find_unsettled_parent(
-        call_log, logged_call.call.labels.get(PARENT_LABEL), parent_ids=(), deadline_s=0
-    )
-    if isinstance(parent_state, Permit):
-        return logged_call
-    return logged_call._replace(undo=parent_state)
+    parent_id = logged_call.call.labels.get(PARENT_LABEL)
+    parent_state = await _find_unsettled_parent(call_log, parent_id, exempt_ids=(), deadline_s=0)
+    return logged_call if isinstance(parent_state, Permit) else logged_call._replace(undo=parent_state)
 
 
-async def _wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) -> OpenedState | Cancelled | None:
+async def _wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
     state = None
     async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
         async for state in states:
@@ -550,10 +517,10 @@ async def _wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) -
 
 
 async def _find_unsettled_parent(
-    call_log: CallLog, call_id: str | None, parent_ids: Container[str], deadline_s: float
+    call_log: CallLog, call_id: str | None, exempt_ids: Container[str], deadline_s: float
 ) -> OpenedState | None:
     """Walk up the parents, starting at `call_id`, and return the first state that is open or being undone."""
-    while call_id is not None and call_id not in parent_ids:
+    while call_id is not None and call_id not in exempt_ids:
         state, undo = await call_log.fetch_with_undo(await _wait_while_open(call_log, call_id, deadline_s))
         if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):
             break
@@ -563,64 +530,12 @@ async def _find_unsettled_parent(
     return None
 
 
-async def _load_call(
-    call_log: CallLog, request: LedgerRecord[CallRequested], conversation: str, state: OpenedState | Cancelled | None
-) -> Seen | None:
+async def _load_call(log: CallLog, request: _RequestRecord, conversation: str, state: CallState | None) -> Seen | None:
     """Load the requested call, or return None unless this conversation opened it."""
-    state, undo = await call_log.fetch_with_undo(state)
+    state, undo = await log.fetch_with_undo(state)
     if state is None or isinstance(state, Cancelled):
         return None
-    call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
+    call = await log.fetch_tool_call(state.call_id, state.incarnation)
     if not to_listed_call(request, conversation).is_owned(call):
         return None
     return Seen(request.entry.to_fields(), call, state, undo, request.number)
-
-
-async def has_later_effect(
-    call_log: CallLog, failed: OpenedState, identity: Identity, conversation: str | None
-) -> bool:
-    """Return whether a call made after `failed` in the same step may have an effect."""
-    if not identity.step or conversation is None:
-        return False
-    failed_call = await call_log.fetch_tool_call(failed.call_id, failed.incarnation)
-    if failed_call.labels.get(CONVERSATION_LABEL, to_label(conversation)) != to_label(conversation):
-        # The step only repeated another conversation's keyed call.
-        return False
-    ledger = call_log.ledger(ledgers.conversation(conversation))
-    head = None
-    if CONVERSATION_LABEL in failed_call.labels:
-        head = await ledger.fetch_head()
-    # Without a ledger, fall back to checking whether the step's next call exists.
-    if head is None:
-        return identity.next_in_step is not None and await call_log.fetch_state(identity.next_in_step) is not None
-    for call_id in await _read_later_call_ids(ledger, head, failed_call, identity.step):
-        state = await call_log.fetch_state(call_id)
-        if isinstance(state, Cancelled | None) or not await call_log.may_have_effect(call_id):
-            continue
-        call = await call_log.fetch_tool_call(call_id, state.incarnation)
-        if call.occurred_at_ms >= failed_call.occurred_at_ms and call.labels.get(CONVERSATION_LABEL) == to_label(
-            conversation
-        ):
-            return True
-    return False
-
-
-async def _read_later_call_ids(
-    ledger: TypedLedger[ConversationEntry], head: LedgerHead, failed_call: ToolCall, step: str
-) -> list[str]:
-    """Return the ids of the calls that `step` first requested after `failed_call`.
-
-    The list is empty if another step opened `failed_call` and this one only repeated its key.
-    """
-    requests: list[CallRequested] = []
-    async for record in ledger.iter_newest_first(head):
-        if record.at_ms < failed_call.occurred_at_ms - _MAX_CLOCK_SKEW_MS:
-            break
-        if isinstance(record.entry, CallRequested):
-            requests.append(record.entry)
-    requests.reverse()
-    opening_step = next((request.step for request in requests if request.call_id == failed_call.call_id), None)
-    if opening_step != step:
-        return []
-    ordered_ids = list(dict.fromkeys(request.call_id for request in requests if request.step == step))
-    return ordered_ids[ordered_ids.index(failed_call.call_id) + 1 :]

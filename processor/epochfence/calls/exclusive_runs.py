@@ -75,9 +75,8 @@ async def read_valid_records(
     Those requests never ran, but could be credited with the result of a call that has the same id.
     """
     records = await ledger.read_records(head, after)
-    if all(
-        _get_requesting_run_id(record.entry, agent) in (None, exclusive_run and exclusive_run.id) for record in records
-    ):
+    own_id = None if exclusive_run is None else exclusive_run.id
+    if all(_get_requesting_run_id(record.entry, agent) in (None, own_id) for record in records):
         return records
     # Other runs have requests in this range, so find who owned the conversation at its start.
     owner_id = None

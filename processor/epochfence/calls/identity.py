@@ -39,9 +39,7 @@ AmbiguityCheck = Callable[[ToolCall], Exception | None]
 
 def build_run_id(first_id: str, number: int) -> str:
     """Return the call_id of run `number`, counting from 0."""
-    if number:
-        return call_ids.for_business_key("again", first_id, str(number))
-    return first_id
+    return call_ids.for_business_key("again", first_id, str(number)) if number else first_id
 
 
 class Identity:
@@ -102,9 +100,8 @@ class Identity:
         if self._is_same(call):
             return True
         if self._fallback_id is None:
-            raise CallConflictError(
-                f"call {self.first_id!r} already exists with another tool or other arguments", state
-            )
+            message = f"call {self.first_id!r} already exists with another tool or other arguments"
+            raise CallConflictError(message, state)
         error = await self._find_ambiguity_error(calls, [call])
         if error is not None:
             raise error
@@ -116,10 +113,7 @@ class Identity:
         """Return the error for the first candidate that may be this call and may have an effect."""
         for call in candidates:
             error = self._check_ambiguity(call)
-            if (
-                error is not None
-                and await find_run_with_effect(call_log, partial(build_run_id, call.call_id)) is not None
-            ):
+            if error is not None and await _has_run_with_effect(call_log, call.call_id):
                 return error
         return None
 
@@ -172,12 +166,9 @@ class Key(Identity):
         self._earlier_ids = []
         if not earlier_ids:
             return
-        runs = await asyncio.gather(
-            *(find_run_with_effect(calls, partial(build_run_id, earlier_id)) for earlier_id in earlier_ids)
-        )
-        ids_with_effect = [call_id for call_id, run in zip(earlier_ids, runs, strict=True) if run is not None]
-        for call_id in ids_with_effect:
-            if call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id):
+        effects = await asyncio.gather(*(_has_run_with_effect(calls, call_id) for call_id in earlier_ids))
+        for call_id, has_effect in zip(earlier_ids, effects, strict=True):
+            if has_effect and (call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id)):
                 self.first_id = call_id
                 return
 
@@ -199,12 +190,14 @@ async def find_run_with_effect(call_log: CallLog, run_id: Callable[[int], str], 
     return state
 
 
+async def _has_run_with_effect(call_log: CallLog, first_id: str) -> bool:
+    return await find_run_with_effect(call_log, partial(build_run_id, first_id)) is not None
+
+
 async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
     """Return a key's newest run number. No earlier run has an effect."""
     newest = await call_log.ledger(ledgers.key_runs(first_id)).fetch_newest_entry()
-    if newest is None:
-        return 0
-    return newest.number
+    return 0 if newest is None else newest.number
 
 
 async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
@@ -258,11 +251,7 @@ class StepIdentity(Identity):
     """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`."""
 
     def __init__(
-        self,
-        slots: StepSlots,
-        fingerprint: Hashable,
-        is_same: IsSame,
-        check_ambiguity: AmbiguityCheck = lambda _: None,
+        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, check_ambiguity: AmbiguityCheck = lambda _: None
     ) -> None:
         super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=check_ambiguity)
         self._slots = slots

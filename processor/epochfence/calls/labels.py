@@ -3,25 +3,8 @@
 from collections.abc import Mapping
 
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import (
-    CLAIMS_LABEL,
-    KEY_LABEL,
-    KEY_RUN_LABEL,
-    LINEAGE_LABEL,
-    RESERVED_LABELS,
-)
+from epochfence.protocol.conventions.relations import RESERVED_LABELS
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
-
-__all__ = [
-    "CLAIMS_LABEL",
-    "KEY_LABEL",
-    "KEY_RUN_LABEL",
-    "LINEAGE_LABEL",
-    "MAX_USER_LABELS",
-    "belongs_to_agent",
-    "get_user_labels",
-    "validate_labels",
-]
 
 MAX_USER_LABELS = 8
 

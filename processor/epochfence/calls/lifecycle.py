@@ -7,14 +7,16 @@ right*; it runs the tool, and the others *join*, waiting for the outcome.
 For example, a booking with the key `order-42` timed out in run 0. A second request with that key finds run 0 in the
 log, waits for its undo, then opens run 1 and books. `repetition_rules` makes these choices.
 
-`Permit` is the state of an open call. `request.outer` is the parent of a nested call. A *finishing* call
-(`in_doubt="finish"`) is completed by lookup or retry instead of being undone after a timeout.
+A run is open (`Permit`) until it succeeds (`Committed`), fails without effect (`Failed`) or is aborted. An aborted run
+is being undone (`Compensating`), undone (`Compensated`) or left to an operator (`Escalated`). A *finishing* call
+(`in_doubt="finish"`) is instead completed by lookup or retry. `request.outer` is the parent of a nested call.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from epochfence.calls import repetition_rules, used_keys
@@ -30,7 +32,6 @@ from epochfence.calls.call_log import (
     require_known,
     to_call_ref,
 )
-from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS, read_attempt_outcome
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.retry_loop import RetryLoop
@@ -42,10 +43,11 @@ from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunAction, RunOutcome
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
-from epochfence.calls.resources import FreeResource
+from epochfence.calls.resources import NO_WAIT, FreeResource
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Lineage, Run, RunPhase
 from epochfence.calls.single_attempt import SingleAttempt
+from epochfence.calls.step_progress import has_later_effect
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import (
     Cancelled,
@@ -82,6 +84,10 @@ class _OpenResponse(NamedTuple):
     """The resources to claim (possibly []) if this request has the start right. None if it does not."""
     is_delayed: bool = False
     """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
+
+    @property
+    def has_start_right(self) -> bool:
+        return self.free_resources is not None
 
 
 class Call:
@@ -131,15 +137,11 @@ class Call:
             try:
                 # 1. Wait for blocking calls, then open the run or find it in the log.
                 response = await self._open_run()
-                if self._identity.is_key and response.free_resources is None:
+                if self._identity.is_key and not response.has_start_right:
                     response = await self._check_key_conflict(response)
 
                 # 2. Start the tool if this request has the start right. Otherwise join the run.
-                runner = (
-                    self._start_tool(response)
-                    if response.free_resources is not None
-                    else await self._join(response.state)
-                )
+                runner = self._start_tool(response) if response.has_start_right else await self._join(response.state)
 
                 # 3. Wait until the run commits or is aborted. `recovery` and `undoing` handle an aborted run.
                 call_result = await self._wait_for_outcome(response, runner)
@@ -157,13 +159,9 @@ class Call:
                 self._record_permanent_failure(completed)
 
             # 5. Record what the caller receives, so that later changes can be reported to its conversation.
-            if (
-                isinstance(call_result.outcome, AbortedState)
-                and parse_call_kind(call_result.outcome.call_id) != TRANSACTION
-            ):
-                self.advice_inputs = await load_request_inputs(
-                    self._services, self.request, call_result.outcome, call_result.run
-                )
+            outcome, run = call_result
+            if isinstance(outcome, AbortedState) and parse_call_kind(outcome.call_id) != TRANSACTION:
+                self.advice_inputs = await load_request_inputs(self._services, self.request, outcome, run)
             await self._record_delivery(call_result)
             return call_result
         raise UsageError(f"{self.request.tool.name} was run {_MAX_RUNS:,} times for one call, without an effect")
@@ -206,18 +204,18 @@ class Call:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._run_number)
                 if free_resources is None:
-                    free_resources = await self._admission.admit(call_id, None)
+                    free_resources = await self._admission.admit(call_id, NO_WAIT)
                 has_parent_ended = self.request.outer is not None and self.request.outer.rejects_nested_calls
                 self._stop_watching()
-                response = await (
-                    self._find_run(call_id)
-                    if free_resources is None or has_parent_ended
-                    else self._send_tool_call(call_id, free_resources)
-                )
+                if free_resources is None or has_parent_ended:
+                    # The request may not open a run, but it can still reuse an existing one.
+                    response = await self._find_run(call_id)
+                else:
+                    response = await self._send_tool_call(call_id, free_resources)
                 if response is not None and is_first_run:
                     if response.accepted_event is None and not await self._matches_request(response.state):
-                        continue
-                    identity.opened(self.request.tool.name, is_new=response.free_resources is not None)
+                        continue  # the id belongs to a different call
+                    identity.opened(self.request.tool.name, is_new=response.has_start_right)
                 if response is not None:
                     return response
             if has_parent_ended:
@@ -235,41 +233,35 @@ class Call:
         idempotency_key = None
         if self._run_number and self._prerequisites.has_business_key:
             idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
-        call_run = self._services.create_call_run(self._watch(call_id))
+        driver = self._services.create_driver(self._watch(call_id))
         # A request that rejects key conflicts defers its ledger entries until `_check_key_conflict` passes.
         if not self._identity.refuses_conflicts:
             self._prerequisites.send_entries(call_id)
-        event = build_opening_event(
-            self._call_log, self.request, self._identity, self._run_number, self._lineage, idempotency_key
-        )
-        response = await self._request_open(call_run, event, free_resources)
+        build_event = partial(build_opening_event, self._call_log, self.request, self._identity, self._run_number)
+        event = build_event(self._lineage, idempotency_key)
+        response = await self._request_open(driver, event, free_resources)
         if response.accepted_event is None and isinstance(response.state, Permit) and not self._identity.is_key:
             # An identical request may have opened the call with a different random idempotency key and never used the
             # start right. Resend with the stored key to compete for it.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
-                idempotency_key = stored_event.idempotency_key
-                event = build_opening_event(
-                    self._call_log, self.request, self._identity, self._run_number, self._lineage, idempotency_key
-                )
-                return await self._request_open(call_run, event, free_resources)
+                event = build_event(self._lineage, stored_event.idempotency_key)
+                return await self._request_open(driver, event, free_resources)
         return response
 
-    async def _request_open(
-        self, call_run: CallDriver, event: ToolCall, free_resources: list[FreeResource]
-    ) -> _OpenResponse:
+    async def _request_open(self, driver: CallDriver, event: ToolCall, resources: list[FreeResource]) -> _OpenResponse:
         loop = asyncio.get_running_loop()
         sent_s = loop.time()
         try:
-            state = require_known(await call_run.open(event, None, idempotent=False))
+            state = require_known(await driver.open(event, None, idempotent=False))
         except CallConflictError as error:
             if error.standing is None:
                 raise
-            return _OpenResponse(require_known(error.standing))
-        if not isinstance(state, Permit) or not call_run.has_started:
+            return _OpenResponse(require_known(error.standing))  # the state of the call that has this id
+        if not isinstance(state, Permit) or not driver.has_started:
             return _OpenResponse(state, event)
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
-        return _OpenResponse(state, event, free_resources, is_delayed)
+        return _OpenResponse(state, event, resources, is_delayed)
 
     async def _check_key_conflict(self, response: _OpenResponse) -> _OpenResponse:
         """Compare this request's arguments with those of the existing call with the same key.
@@ -365,7 +357,7 @@ class Call:
         if is_finishing(event.labels):
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._history)
             return self._retry_loop
-        assert isinstance(state, Permit), "a fenced call has no further try"
+        assert isinstance(state, Permit), "only a finishing call is joined after it was fenced"
         return SingleAttempt(self._services, request, self._prerequisites, event, run, self._history, state)
 
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
@@ -378,7 +370,7 @@ class Call:
             self._on_open(self)
             if self._should_stop_waiting:
                 self.stop_waiting()
-            state = await (runner.join() if response.free_resources is None else runner.wait(state))
+            state = await (runner.wait(state) if response.has_start_right else runner.join())
             self._cache_success(state)
         assert not isinstance(state, Permit), "an open run is waited for"
         self._release_run()
@@ -393,9 +385,7 @@ class Call:
             await self._services.rollback.record_nested_outcome(self.request.outer, self.request.tool.name, state)
         if self._prerequisites.error is not None:
             raise self._prerequisites.error
-        has_own_attempt = response.free_resources is not None or (
-            isinstance(runner, SingleAttempt) and runner.has_run_tool
-        )
+        has_own_attempt = response.has_start_right or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
         return Ended(state, runner.run if runner is not None and has_own_attempt else None)
 
     async def _block_parent_until_undone(self, outcome: RunOutcome) -> RunOutcome:
@@ -458,13 +448,13 @@ class Call:
         hold (a reference that keeps another caller's rollback from undoing the shared call).
         """
         outcome, run = call_result
-        if run is None or not repetition_rules.is_own_outcome(outcome, has_started=_has_started(run)):
+        has_started = run is not None and run.phase is not RunPhase.NOT_STARTED
+        if run is None or not repetition_rules.is_own_outcome(outcome, has_started=has_started):
             return False
         if not isinstance(outcome, Committed):
-            self._record_permanent_failure(
-                CompletedRun(outcome, may_rerun=self._identity.is_key or self.request.tool.finishes)
-            )
-        is_opener = response.free_resources is not None and not response.is_delayed
+            may_rerun = self._identity.is_key or self.request.tool.finishes
+            self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
+        is_opener = response.has_start_right and not response.is_delayed
         if not is_opener and self._identity.is_key and isinstance(outcome, Committed):
             return await self._services.rollback.acquire_hold(outcome, self.request.conversation, self.request.outer)
         return True
@@ -508,7 +498,7 @@ class Call:
         if await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.outer):
             return
         if await self._call_log.fetch_with_undo(success) != (success, None):
-            return
+            return  # the undo call exists already, or the call has expired
         if self.request.tool.undo is None:
             raise TakenBackInPartError(success.call_id, has_undo=False)
         undo = await self._wait_for_state(to_undo_id(success.call_id), _is_opened)
@@ -523,7 +513,7 @@ class Call:
             return await self._inspect_outcome(state)
         if completed.undo is not None and not isinstance(state, Cancelled):
             return replace(completed, undo=state or completed.undo, has_waited_for_undo=True)
-        assert not isinstance(state, Permit), "the call was given up"
+        assert not isinstance(state, Permit), "an aborted call cannot be open"
         return replace(completed, outcome=state or completed.outcome, has_waited_for_undo=True)
 
     async def _wait_for_state(self, call_id: str, predicate: Callable[[CallState | None], bool]) -> CallState | None:
@@ -532,9 +522,8 @@ class Call:
         state = None
         self.is_waiting = True
         try:
-            async with aclosing(
-                self._call_log.watch_states(call_id, self._wait_deadline_s, with_reason=True)
-            ) as states:
+            states = self._call_log.watch_states(call_id, self._wait_deadline_s, with_reason=True)
+            async with aclosing(states):
                 async for state in states:
                     if predicate(state):
                         break
@@ -554,11 +543,12 @@ class Call:
         """Return the outcome for the caller, after checking whether the undo of a late effect was refused."""
         state = completed.effective_state
         is_undo_refused = False
-        if isinstance(state, Compensated) and state.unsettled:
+        if isinstance(state, Compensated) and state.unsettled:  # a result arrived after the undo
             is_undo_refused = await self._call_log.fetch_undo_refusal(state) is not None
         return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
 
     async def _select_next_run(self, action: RunAction, completed: CompletedRun) -> None:
+        """Set the identity, run number and lineage for the next iteration of `run`."""
         outcome = completed.outcome
         reason = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         if action is RunAction.FOLLOW_DUPLICATE and reason is not None:
@@ -589,9 +579,8 @@ class Call:
         if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
             return
         if await fetch_newest_run(self._call_log, self._identity.first_id) <= self._run_number:
-            await used_keys.forward_idempotency_key(
-                self._call_log, to_call_ref(outcome), self._identity.run_id(self._run_number + 1)
-            )
+            next_id = self._identity.run_id(self._run_number + 1)
+            await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
 
     # ---- 5. record the delivery --------------------------------------------------------------------------------------
 
@@ -604,10 +593,9 @@ class Call:
         outcome = call_result.outcome
         if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
             return
-        is_aborted = not isinstance(outcome, Committed | Failed)
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
-            # A rollback writes its own conversation entry.
-            return
+            return  # a rollback writes its own conversation entry
+        is_aborted = not isinstance(outcome, Committed | Failed)
         may_appear_unreported = call_result.run is None or isinstance(outcome, KeptAnswer | Kept)
         if not repetition_rules.is_final(outcome):
             await self._append_to_conversation(self._build_awaited_entry(outcome.call_id, outcome))
@@ -615,7 +603,7 @@ class Call:
             await self._append_to_conversation(CallReported(outcome.call_id, self._services.agent, self.request.note))
 
     def _build_awaited_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
-        """Build the entry for a caller that got the interim `outcome`, or None if it was cancelled."""
+        """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
         parent_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
@@ -633,10 +621,6 @@ class Call:
         if self.request.conversation is not None:
             conversation = self._call_log.ledger(ledgers.conversation(self.request.conversation))
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
-
-
-def _has_started(run: Run) -> bool:
-    return run.phase is not RunPhase.NOT_STARTED
 
 
 def _is_opened(state: CallState | None) -> bool:

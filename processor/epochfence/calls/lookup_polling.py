@@ -50,9 +50,8 @@ async def poll_lookup(
                 except NoAnswer:
                     return None
                 except Exception as error:  # noqa: BLE001 - the user's function
-                    log.warning(
-                        "a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **locate_error(error)
-                    )
+                    location = locate_error(error)
+                    log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **location)
                     if not may_appear_later and _is_permanent(error):
                         return None
                 # Sleep at most a tenth of the tool's timeout, so that short timeouts still get several polls.

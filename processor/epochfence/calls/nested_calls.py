@@ -14,7 +14,6 @@ from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, Run
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 log = Logger()
@@ -42,7 +41,7 @@ async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect
     """
     if parse_no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
-    parent = RollbackParent(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
+    parent = RollbackParent(run.ref, str(run.lineage), is_resumed=run.lineage.call_id != run.call_id)
     # An earlier run, or an earlier attempt in another process, may also have made nested calls.
     may_have_untracked_calls = parent.is_resumed or run.tool.finishes
     if not run.nested_call_ids and not may_have_untracked_calls:

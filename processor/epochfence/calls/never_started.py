@@ -17,27 +17,24 @@ from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
-async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> None:
+async def close_if_never_started(log: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
     if call.tool.idempotent and not call.is_finishing:
         # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
         return
-    permit = await claim_unused_start_right(
-        call_log.connection, call.call_id, call_log.source, call_log.answer_timeout_ms
-    )
+    permit = await claim_unused_start_right(log.connection, call.call_id, log.source, log.answer_timeout_ms)
     if permit is None:
         return
-    if call.is_finishing and not await _block_further_attempts(call_log, call, permit):
+    if call.is_finishing and not await _block_further_attempts(log, call, permit):
         return
-    await call_log.planner.fail(permit, NOT_STARTED_PAYLOAD)
+    await log.planner.fail(permit, NOT_STARTED_PAYLOAD)
 
 
-async def _block_further_attempts(call_log: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
+async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
     """Mark the first attempt of an `in_doubt="finish"` call as refused, since retries need no start right.
 
     Return False if a caller has already started a retry.
     """
-    timeout_ms, _ = call.timeouts_ms
-    ledger = AttemptLedger(call_log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, timeout_ms))
+    ledger = AttemptLedger(log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, call.timeout_ms))
     attempts = await ledger.update(partial(rules.mark_refused, attempt_number=1))
     return attempts.started_count == 1 and attempts.outcome is AttemptOutcome.NO_EFFECT

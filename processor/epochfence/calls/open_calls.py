@@ -21,7 +21,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.compat.calls.undo_barrier import LegacyReplicaActivity
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import parse_finished_by
-from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
+from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
@@ -40,12 +40,10 @@ def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | Non
 
     `precomputed` is the value of `Tool.target(arguments)`, if available.
     """
-    value = None
-    if tool.undo is not None:
-        value = precomputed or tool.target(arguments or b"")
-    if value is None:
+    if tool.undo is None:
         return None
-    return hash_target(tool, value)
+    value = precomputed or tool.target(arguments or b"")
+    return None if value is None else hash_target(tool, value)
 
 
 def hash_target(tool: Tool, value: bytes) -> Target:
@@ -90,6 +88,14 @@ class UnfinishedCall(CallProgress):
     def timeouts_ms(self) -> tuple[int, int]:
         """(timeout, maximum timeout with heartbeats)."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
+
+    @property
+    def timeout_ms(self) -> int:
+        return self.timeouts_ms[0]
+
+    @property
+    def ref(self) -> CallRef:
+        return CallRef(self.call_id, self.token.incarnation)
 
 
 class OpenCalls:
@@ -152,9 +158,7 @@ class OpenCalls:
 
     def find_by_target(self, target: Target | None) -> list[str]:
         """Return the ids of calls on `target` that are aborted or open in another process. Some may have settled."""
-        if target is None:
-            return []
-        return sorted(self._call_ids_by_target.get(target, ()))
+        return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 
     def add_target(self, call_id: str, target: Target | None) -> None:
         """Index the call by target, so that its duplicates can wait for it."""
@@ -195,14 +199,12 @@ class OpenCalls:
             return
         target = compute_target(call.tool, arguments)
         if target is not None and target in self._watched_targets:
-            self._watched_targets[target] = sorted([*self._watched_targets[target], (opened_ms, call.call_id)])[
-                -_MAX_DUPLICATES_PER_TARGET:
-            ]
+            duplicates = sorted([*self._watched_targets[target], (opened_ms, call.call_id)])
+            self._watched_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
 
     def evict_if_finished(self, call_id: str) -> None:
         """Drop the call's run and target once it is closed and its tool is no longer running here."""
-        run = self.runs.get(call_id)
-        if call_id not in self.calls and (run is None or not run.is_running):
+        if call_id not in self.calls and not self.is_tool_running(call_id):
             self.runs.pop(call_id, None)
             self.drop_target(call_id)
 
@@ -251,9 +253,8 @@ class OpenCalls:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
         position = committed.partition, committed.offset
-        call = UnfinishedCall(
-            decision.call_id, tool, token, position, tool.timeout_in_log_ms, None, is_finishing=finishes
-        )
+        call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
+        call.is_finishing = finishes
         call.aborted_at_ms = committed.timestamp_ms
         call.reopened_by = committed
         self.calls[decision.call_id] = call

@@ -8,17 +8,9 @@ from epochfence.calls.request import Request
 from epochfence.calls.run_state import Lineage
 from epochfence.clients import tracing
 from epochfence.clients.call_state import new_opening_id
+from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.finishing import FinishLabel
 from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import (
-    CLAIMS_LABEL,
-    CONVERSATION_LABEL,
-    FINISH_LABEL,
-    KEY_LABEL,
-    KEY_RUN_LABEL,
-    LINEAGE_LABEL,
-    PARENT_LABEL,
-)
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -75,16 +67,16 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     """Combine the user's labels with those that link the call to its conversation, parent and key."""
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
-        labels[CONVERSATION_LABEL] = to_label(request.conversation)
+        labels[relations.CONVERSATION_LABEL] = to_label(request.conversation)
     if request.outer is not None:
-        labels[PARENT_LABEL] = request.outer.lineage.call_id
+        labels[relations.PARENT_LABEL] = request.outer.lineage.call_id
     if request.resources:
-        labels[CLAIMS_LABEL] = str(len(request.resources))
+        labels[relations.CLAIMS_LABEL] = str(len(request.resources))
     if lineage is not None:
-        labels[LINEAGE_LABEL] = to_label(str(lineage))
+        labels[relations.LINEAGE_LABEL] = to_label(str(lineage))
     if identity.is_key:
-        labels[KEY_LABEL] = identity.first_id
-        labels[KEY_RUN_LABEL] = str(run_number)
+        labels[relations.KEY_LABEL] = identity.first_id
+        labels[relations.KEY_RUN_LABEL] = str(run_number)
     if request.tool.finishes:
-        labels[FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
+        labels[relations.FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
     return labels

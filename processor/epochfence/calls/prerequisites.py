@@ -1,6 +1,7 @@
 """The writes that must succeed before a tool starts, so that any replica can later find and undo the call.
 
-All go to ledgers (append-only lists in the log). The tool does not start if any is rejected.
+All go to ledgers (append-only lists in the log). The tool does not start if any is rejected. Entries are retained
+for at least `Tool.quiet_ms`, the time in which the tool's requests can still take effect.
 
 1. Entries in the conversation and the parent call (`request.outer`), by which rollbacks find the call. They are sent
    concurrently with the ToolCall, and reveal whether the agent run has been superseded.
@@ -33,7 +34,6 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
-    CallRef,
     CallRequested,
     CallWaiting,
     EqualCall,
@@ -124,7 +124,7 @@ class Prerequisites:
 
     async def _record_key_use(self, run: Run) -> None:
         if self.has_business_key and run.shares_uuid is None:
-            run.shares_uuid = await used_keys.record_start(self._call_log, CallRef(run.call_id, run.incarnation))
+            run.shares_uuid = await used_keys.record_start(self._call_log, run.ref)
 
     async def prepare_retry(self, run: Run) -> bool:
         """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
@@ -146,9 +146,9 @@ class Prerequisites:
             return False
 
     async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
-        """For a joined call, return the redirect that the request which opened it was bound to send.
+        """Return the redirect for a call that another request opened, if that request must have been redirected too.
 
-        Return None if that request may have started the tool instead.
+        Return None if it may have started the tool instead.
         """
         conversation = self._request.conversation
         is_own_first_run = self._identity is self._request.identity and not self._run_number
@@ -156,10 +156,8 @@ class Prerequisites:
             return None
         if await self._ensure_entries(call_id) or self.duplicate_id is None:
             return None
-        duplicate_calls = self._services.duplicate_calls
-        if not duplicate_calls.was_always_duplicate(
-            conversation, self._build_request_entry(call_id), self.duplicate_id
-        ):
+        entry = self._build_request_entry(call_id)
+        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.duplicate_id):
             return None
         return _build_redirect(self.duplicate_id)
 
@@ -185,9 +183,8 @@ class Prerequisites:
         """Append the call to its parent's ledger. Raise OuterCallEndedError if that ledger is closed."""
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in parent.chain)
-        response = await nested_ledger.append(
-            NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id), keep_ms=keep_ms
-        )
+        entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
+        response = await nested_ledger.append(entry, keep_ms=keep_ms)
         if response is not None and not response.accepted:
             raise OuterCallEndedError
 
@@ -230,17 +227,15 @@ class Prerequisites:
             request_digest=digest,
         )
 
-    async def _find_duplicate(self, request_entry: CallRequested, head: LedgerHead | None) -> None:
+    async def _find_duplicate(self, entry: CallRequested, head: LedgerHead | None) -> None:
         """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation."""
         conversation = self._request.conversation
         if conversation is None or head is None:
             return
-        duplicate_calls = self._services.duplicate_calls
-        duplicate_id = await duplicate_calls.find_original(
-            conversation, head, request_entry, self._tool, self._replaced_call_id
-        )
+        detector = self._services.duplicate_calls
+        duplicate_id = await detector.find_original(conversation, head, entry, self._tool, self._replaced_call_id)
         # This runs concurrently with the ToolCall, so the request may have moved to another call id meanwhile.
-        if request_entry.first_id == self._identity.first_id:
+        if entry.first_id == self._identity.first_id:
             self.duplicate_id = duplicate_id
 
     async def _read_newest_run(self) -> None:
@@ -277,19 +272,17 @@ class Prerequisites:
             # Opening took so long that a newer exclusive run may have stopped waiting for this call.
             await self._check_exclusive_run(None)
         await self._record_key_use(run)
-        if self._needs_legacy_barrier() and not await set_undo_barrier(
-            self._call_log, CallRef(run.call_id, run.incarnation)
-        ):
+        if self._needs_legacy_barrier() and not await set_undo_barrier(self._call_log, run.ref):
             return None
         if not free_resources:
             await self._protect_from_late_undo(run)
-            return StartEntry({})
+            return StartEntry(claims={})
         claims = await self._services.resources.claim(run, free_resources)
         if claims is None:
             return None
         before = None if self._request.before is None else await self._request.before()
         start_entry = StartEntry(claims, before)
-        start_ledger = self._call_log.ledger(ledgers.tool_start(CallRef(run.call_id, run.incarnation)))
+        start_ledger = self._call_log.ledger(ledgers.tool_start(run.ref))
         response = await start_ledger.append(start_entry, keep_ms=max(ancestor.tool.quiet_ms for ancestor in run.chain))
         return start_entry if response is not None and response.accepted else None
 

@@ -9,6 +9,9 @@ Each replica has a `Compensator`, which consumes decisions and runs undos. `Call
 - requests an extra epoch for a late result if none is left, unless an operator chose to keep the effect
 - lets undos wait out the settle time, in which a request can still land, and cuts that wait short at shutdown.
 
+For example, replica A dies during a booking with a 30 s timeout. At 32 s replica B finds no heartbeat, fences the call
+and runs its undo.
+
 Raising `NoAnswer` ends an undo attempt without reporting success or failure. A *finishing* call (`in_doubt="finish"`)
 is completed by lookup or retry instead of being undone.
 """
@@ -46,7 +49,6 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
@@ -60,8 +62,11 @@ OVERDUE_GRACE_MS = 2_000
 """How long after a deadline the call's own process has to act before other replicas do."""
 SHUTDOWN_GRACE_MS = 60_000
 """The maximum time spent on undos at shutdown."""
+_LOCAL_SHUTDOWN_GRACE_MS = SHUTDOWN_GRACE_MS - 5_000
+"""How long shutdown waits for a local call's final undo to become due. The remainder is for running it."""
 _REMOTE_SHUTDOWN_GRACE_MS = 12_000
 """How long shutdown waits for the final undo of another process's call."""
+_MIN_LOGGED_WAIT_S = 2
 _SWEEP_INTERVAL_S = 0.5
 _TIMER_SLACK_MS = 100
 _UNDO_CONCURRENCY = 100_000
@@ -128,9 +133,7 @@ class CallRecovery(RecoveryPolicy):
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay an undo attempt, so that the call's own process gets to run it first."""
-        if self.is_local(call.call_id):
-            return 0
-        return min(OWNER_HEAD_START_MS, call.timeout_in_log_ms // 2)
+        return 0 if self.is_local(call.call_id) else min(OWNER_HEAD_START_MS, call.timeout_in_log_ms // 2)
 
     # ---- consuming decisions -----------------------------------------------------------------------------------------
 
@@ -144,9 +147,8 @@ class CallRecovery(RecoveryPolicy):
                 await retry(self.compensator.until_current)
         except TimeoutError:
             within = f"within {self._call_log.answer_timeout_ms:,} ms"
-            raise ClusterError(
-                f"the log could not be read to its end {within}: it is away, or this replica lags"
-            ) from None
+            message = f"the log could not be read to its end {within}: it is away, or this replica lags"
+            raise ClusterError(message) from None
 
     async def fetch_duplicates_since(self, run: CompensationRun, target: Target, since_ms: int) -> list[str]:
         """Return the calls with this target opened after `since_ms`, whose effects this undo could remove."""
@@ -183,11 +185,8 @@ class CallRecovery(RecoveryPolicy):
         decision = committed.decision
         is_last_failure = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
         if call is not None and is_last_failure and not call.awaits_epoch:
-            if (
-                call.is_undo_refused
-                or (call.tool.undo is None and call.tool.lookup is None)
-                or call.undo_decision is None
-            ):
+            has_nothing_to_retry = call.tool.undo is None and call.tool.lookup is None
+            if call.is_undo_refused or has_nothing_to_retry or call.undo_decision is None:
                 self._open_calls.drop(call)
             elif self._shutdown_started_ms is None:
                 self.compensator.reopen(call.undo_decision)
@@ -228,8 +227,7 @@ class CallRecovery(RecoveryPolicy):
             return
         candidates = [call for call in self._open_calls if self._may_never_have_started(call)]
         for call in candidates:
-            # Check each call only once.
-            call.opening = None
+            call.opening = None  # check each call only once
         await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
@@ -237,9 +235,8 @@ class CallRecovery(RecoveryPolicy):
             return False
         if self.is_local(call.call_id) or not may_have_unused_start_right(call.opening):
             return False
-        timeout_ms, _ = call.timeouts_ms
         # Leave the first half of the timeout for a repeated request to start the tool.
-        return self._call_log.now_ms() >= (call.opened_at_ms or 0) + timeout_ms // 2
+        return self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms // 2
 
     async def _fence_overdue_calls(self) -> None:
         if self.compensator.is_caught_up:
@@ -250,9 +247,11 @@ class CallRecovery(RecoveryPolicy):
             return call.awaits_epoch
         if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
             return False
-        return call.runner in (self._call_log.source, NO_RUNNER) and self._call_log.now_ms() >= max(
-            _compute_overdue_at_ms(call), call.next_check_ms
-        )
+        if call.runner not in (self._call_log.source, NO_RUNNER):
+            return False
+        timeout_ms = 0 if call.runner == NO_RUNNER else call.timeout_ms  # undo calls and rollbacks run no tool
+        overdue_at_ms = (call.opened_at_ms or 0) + timeout_ms + OVERDUE_GRACE_MS
+        return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _fence(self, call: UnfinishedCall) -> None:
         """Request a new epoch, either for a late result or because the call's process shows no sign of life."""
@@ -260,12 +259,12 @@ class CallRecovery(RecoveryPolicy):
             await self._fence_for_late_result(call)
             return
         # The ledger response also syncs the log clock, so local clock skew cannot abort another process's call.
-        alive_until_ms = await (
-            self._fetch_finishing_deadline_ms(call) if call.is_finishing else self._fetch_heartbeat_deadline_ms(call)
-        )
+        fetch_deadline = self._fetch_finishing_deadline_ms if call.is_finishing else self._fetch_heartbeat_deadline_ms
+        alive_until_ms = await fetch_deadline(call)
         if call.tool.idempotent and not call.is_finishing:
             alive_until_ms = max(alive_until_ms, await self._fetch_retry_deadline_ms(call))
         call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
+        # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
         if self._should_fence(call) and not call.needs_epoch:
             await self._send_timeout(call, Cause.WATCHDOG)
 
@@ -276,12 +275,10 @@ class CallRecovery(RecoveryPolicy):
         `needs_epoch` is cleared only after the log responds, so an outage merely delays the request.
         """
         late_decision = call.reopened_by if call.undo_decision is None else None
-        is_left_to_operator = late_decision is not None and await may_be_kept_by_operator(
-            self._connection, late_decision
-        )
+        may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
         if not call.needs_epoch or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
-        if is_left_to_operator:
+        if may_be_kept:
             self._open_calls.drop(call)
             return
         token = call.token
@@ -292,51 +289,39 @@ class CallRecovery(RecoveryPolicy):
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
         self._adopted_ids.add(call.call_id)
         incarnation, epoch = call.token
-        event = Timeout(
-            new_id(reason_code),
-            call.call_id,
-            epoch,
-            incarnation,
-            cause,
-            self._call_log.source,
-            self._connection.now_ms(),
-        )
+        source = self._call_log.source
+        event = Timeout(new_id(reason_code), call.call_id, epoch, incarnation, cause, source, self._connection.now_ms())
         with self._connection.watch(call.call_id) as watch:
             await submit_event(self._connection, watch, event, self._call_log.answer_timeout_ms)
 
     async def _fetch_heartbeat_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the deadline set by the last heartbeat, or 0 if none. Without ledgers, assume the maximum."""
         timeout_ms, max_timeout_ms = call.timeouts_ms
-        heartbeats = self._call_log.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
+        heartbeats = self._call_log.ledger(ledgers.heartbeats(call.ref))
         head = await heartbeats.fetch_head()
         if head is None:
             return (call.opened_at_ms or 0) + max_timeout_ms
         heartbeat = await heartbeats.read_newest_record(head)
-        if heartbeat is None:
-            return 0
-        return heartbeat.at_ms + HEARTBEAT_INTERVAL_MS + timeout_ms
+        return 0 if heartbeat is None else heartbeat.at_ms + HEARTBEAT_INTERVAL_MS + timeout_ms
 
     async def _fetch_retry_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the deadline of the attempt that replaced the first one, or 0."""
-        ledger = AttemptLedger(
-            self._call_log, CallRef(call.call_id, call.token.incarnation), Attempts(), finishes=False
-        )
+        ledger = AttemptLedger(self._call_log, call.ref, Attempts(), finishes=False)
         return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
 
     async def _fetch_finishing_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the time until which a finishing call's caller may still be waiting on an attempt or lookup."""
         timeout_ms, max_timeout_ms = call.timeouts_ms
         opened_ms = call.opened_at_ms or 0
-        ref = CallRef(call.call_id, call.token.incarnation)
+        ref = call.ref
         attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
         # An empty ledger means that the process died during the first attempt.
         if not entry_count:
             await set_undo_barrier(self._call_log, ref)
         if attempts.outcome is not None:
             return 0
-        return min(
-            max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms)), opened_ms + max_timeout_ms
-        )
+        active_until_ms = max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms))
+        return min(active_until_ms, opened_ms + max_timeout_ms)
 
     # ---- undo attempts -----------------------------------------------------------------------------------------------
 
@@ -396,21 +381,26 @@ class CallRecovery(RecoveryPolicy):
         Raise NoAnswer if the attempt is stale, or if shutdown cannot wait for both `until_ms` and `needed_until_ms`.
         """
         call = self.require_live_call(run)
-        if self._shutdown_started_ms is not None:
-            grace_ms = SHUTDOWN_GRACE_MS - 5000 if self.is_local(run.call_id) else _REMOTE_SHUTDOWN_GRACE_MS
-            if max(until_ms, needed_until_ms) > min(self._shutdown_started_ms + grace_ms, self._shutdown_deadline_ms):
-                self._deferred_ids.add(run.call_id)
-                raise NoAnswer
-            remaining_s = round((max(until_ms, needed_until_ms) - self._call_log.now_ms()) / 1000)
-            if not self._has_logged_shutdown_wait and remaining_s >= 2:
-                self._has_logged_shutdown_wait = True
-                message = "the fence waits before it closes: a request of a given-up call may still land"
-                log.warning(message, call_id=run.call_id, seconds=remaining_s)
+        self._defer_if_after_shutdown(run.call_id, max(until_ms, needed_until_ms))
         call.changed.clear()
         with suppress(TimeoutError):
             async with timeout(None if until_ms == math.inf else (until_ms - self._call_log.now_ms() + 1) / 1000):
                 await call.changed.wait()
         self.require_live_call(run)
+
+    def _defer_if_after_shutdown(self, call_id: str, due_ms: float) -> None:
+        """During shutdown, raise NoAnswer for an undo that is due too late. Otherwise warn once about the delay."""
+        if self._shutdown_started_ms is None:
+            return
+        grace_ms = _LOCAL_SHUTDOWN_GRACE_MS if self.is_local(call_id) else _REMOTE_SHUTDOWN_GRACE_MS
+        if due_ms > min(self._shutdown_started_ms + grace_ms, self._shutdown_deadline_ms):
+            self._deferred_ids.add(call_id)
+            raise NoAnswer
+        remaining_s = round((due_ms - self._call_log.now_ms()) / 1000)
+        if not self._has_logged_shutdown_wait and remaining_s >= _MIN_LOGGED_WAIT_S:
+            self._has_logged_shutdown_wait = True
+            message = "the fence waits before it closes: a request of a given-up call may still land"
+            log.warning(message, call_id=call_id, seconds=remaining_s)
 
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 
@@ -450,7 +440,3 @@ async def _gather_best_effort(coroutines: list[Coroutine[Any, Any, None]]) -> No
     for result in await asyncio.gather(*coroutines, return_exceptions=True):
         if isinstance(result, BaseException) and not isinstance(result, EpochfenceError):
             raise result
-
-
-def _compute_overdue_at_ms(call: UnfinishedCall) -> int:
-    return (call.opened_at_ms or 0) + (0 if call.runner == NO_RUNNER else call.timeouts_ms[0]) + OVERDUE_GRACE_MS

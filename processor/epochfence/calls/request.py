@@ -19,7 +19,7 @@ from epochfence.clients.call_state import CallHistory
 from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
+from epochfence.protocol.conventions.ledgers import Heartbeat
 from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 
 
@@ -101,11 +101,10 @@ class Services:
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
         return self.running_tools.spawn(coroutine)
 
-    def create_call_run(self, history: CallHistory) -> CallDriver:
-        """Create the planner object that sends the events of the call watched by `history`."""
-        return CallDriver(
-            self.call_log.connection, history, self.call_log.source, self.call_log.answer_timeout_ms, self.running_tools
-        )
+    def create_driver(self, history: CallHistory) -> CallDriver:
+        """Create the driver that sends the events of the call watched by `history`."""
+        log = self.call_log
+        return CallDriver(log.connection, history, log.source, log.answer_timeout_ms, self.running_tools)
 
     def get_opened_ms(self, call_id: str) -> int:
         """Return when the call opened, in log time, or the current time if that decision has not been read yet."""
@@ -114,5 +113,5 @@ class Services:
 
     def record_heartbeat(self, run: Run) -> None:
         """Notify other replicas that the tool is still running."""
-        heartbeats = self.call_log.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
+        heartbeats = self.call_log.ledger(ledgers.heartbeats(run.ref))
         self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.quiet_ms))

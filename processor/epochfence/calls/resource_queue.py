@@ -102,9 +102,8 @@ class Ticket:
             while ahead.call_ids:
                 if asyncio.get_running_loop().time() >= deadline_s:
                     return
-                if await self._wait_for_progress(ahead, watch, deadline_s) or any(
-                    map(self._is_running, ahead.call_ids)
-                ):
+                has_advanced = await self._wait_for_progress(ahead, watch, deadline_s)
+                if has_advanced or any(map(self._is_running, ahead.call_ids)):
                     is_free = False
                 elif is_free:
                     # The queue stayed stalled after the resource became free, so jump it.

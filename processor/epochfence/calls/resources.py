@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
@@ -41,6 +41,11 @@ from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABE
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
+QueueKey = tuple[str, str]
+"""(resource name, id of the nearest parent with resources or ""). For `Request.alone_on`: (target digest, scope)."""
+
+NO_WAIT: Final = None
+"""Pass as `deadline_s` for a non-blocking check."""
 RESOURCE_CHANGED_REASON = "a later call has changed the resource"
 PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
 _CACHE_SIZE = 10_000
@@ -76,7 +81,7 @@ class Resources:
 
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
-        self._queues: dict[tuple[str, str], OrderedDict[asyncio.Event, None]] = {}
+        self._queues: dict[QueueKey, OrderedDict[asyncio.Event, None]] = {}
         self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_CACHE_SIZE)
         self._waiter_id = new_id()[:12]
         """Identifies this process in cross-process queues."""
@@ -90,8 +95,8 @@ class Resources:
 
     # ---- in-process queue --------------------------------------------------------------------------------------------
 
-    def join_queue(self, queue_key: tuple[str, str]) -> asyncio.Event:
-        """Join the queue for (resource name, group). Return an event that is set on reaching the front."""
+    def join_queue(self, queue_key: QueueKey) -> asyncio.Event:
+        """Join a local queue. Return an event that is set on reaching the front."""
         is_first = asyncio.Event()
         queue = self._queues.setdefault(queue_key, OrderedDict())
         if not queue:
@@ -99,7 +104,7 @@ class Resources:
         queue[is_first] = None
         return is_first
 
-    def leave_queue(self, queue_key: tuple[str, str], is_first: asyncio.Event) -> None:
+    def leave_queue(self, queue_key: QueueKey, is_first: asyncio.Event) -> None:
         """Wake the next local waiter, or delete the queue if it is empty."""
         queue = self._queues[queue_key]
         del queue[is_first]
@@ -144,34 +149,34 @@ class Resources:
     ) -> FreeResource | None:
         """Wait until no call outside `exempt_ids` holds the resource. Raise BusyError at the deadline.
 
-        Without a deadline, return None instead of waiting.
+        With NO_WAIT, return None if it is held.
         """
         claims = self._call_log.ledger(ledgers.resource_claims(name))
         while True:
             head = await claims.require_head("resource=")
             newest = await claims.read_newest_record(head)
             if newest is None:
-                return FreeResource(name, head.count, None)
+                return FreeResource(name, head.count, last_writer=None)
             claim = newest.entry
             has_waited = False
-            last_writer = claim.position.previous
+            # If the claimant is an undo, the original call's effect remains until the undo succeeds.
+            last_writer: CallRef | None = claim.undoes or claim.call
             # The resource is held by the newest claimant and by those of its parents that claimed it too.
             for holder in (claim.call, *claim.position.ancestors):
-                state = None
-                if holder.call_id not in exempt_ids and holder not in self._succeeded:
-                    state = await self._call_log.fetch_state(holder.call_id)
-                    expiry_ms = 0 if is_settled(state) else await _read_claim_expiry_ms(holder, claims, head)
-                    if not await self._has_released(state, expiry_ms):
-                        if deadline_s is None:
-                            return None
-                        await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
-                        has_waited = True
-                if holder is claim.call and not has_no_effect(state):
-                    # If the claimant is an undo that has not succeeded, the original call's effect remains.
-                    last_writer = claim.undoes or holder
+                if holder.call_id in exempt_ids or holder in self._succeeded:
+                    continue
+                state = await self._call_log.fetch_state(holder.call_id)
+                if holder is claim.call and has_no_effect(state):
+                    last_writer = claim.position.previous
+                expiry_ms = 0 if is_settled(state) else await _read_claim_expiry_ms(holder, claims, head)
+                if await self._has_released(state, expiry_ms):
+                    continue
+                if deadline_s is None:
+                    return None
+                await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
+                has_waited = True
             if has_waited:
-                # Another call may have claimed the resource during the wait.
-                continue
+                continue  # another call may have claimed the resource during the wait
             if claim.call.call_id in exempt_ids or not await self._is_undo_running(claim):
                 return FreeResource(name, head.count, last_writer)
             if deadline_s is None:
@@ -219,16 +224,13 @@ class Resources:
     async def claim(self, run: Run, free_resources: Sequence[FreeResource]) -> dict[str, ClaimPosition] | None:
         """Claim the resources for an open call. Return its claim positions, or None if it lost a race."""
         ancestors = [] if run.parent is None else run.parent.chain
-        free_after_ms = None
-        if run.tool.undo is None:
-            free_after_ms = run.tool.quiet_ms
+        # Without an undo, an aborted call holds its resources only while its requests can still land.
+        free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
         positions = {}
         for resource in free_resources:
-            parent_holders = (
-                CallRef(parent.call_id, parent.incarnation) for parent in ancestors if resource.name in parent.resources
-            )
+            parent_holders = (parent.ref for parent in ancestors if resource.name in parent.resources)
             position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
-            claim = Claim(CallRef(run.call_id, run.incarnation), position, free_after_ms=free_after_ms)
+            claim = Claim(run.ref, position, free_after_ms=free_after_ms)
             if not await self._append_claim(resource, claim, run.tool.quiet_ms):
                 self.record_contention(resource.name)
                 return None
@@ -247,12 +249,10 @@ class Resources:
     ) -> None:
         """Claim the resources of `call` for its undo. Raise PersonNeeded if one has changed since."""
         while True:
-            free_resources = [
-                await self._wait_until_undoable(name, undo, call, positions[name]) for name in sorted(positions)
-            ]
-            for resource in free_resources:
+            free = [await self._wait_until_undoable(name, undo, call, positions[name]) for name in sorted(positions)]
+            for resource in free:
                 if not await self._append_claim(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
-                    break
+                    break  # another call claimed it first, so check all of them again
             else:
                 return
 
@@ -267,14 +267,14 @@ class Resources:
             assert resource is not None
             if not resource.entry_count:
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
-            later_effect = await self._find_later_effect(name, resource.last_writer, call, position.previous, ())
+            later_effect = await self._find_later_effect(name, resource.last_writer, call, position, rollback_ids=())
             if later_effect is None:
                 break
             if later_effect.call is None or later_effect.call in awaited:
                 raise PersonNeeded(RESOURCE_CHANGED_REASON)
             awaited.append(later_effect.call)
             await self._wait_for_undo(later_effect.call)
-        if await self._has_parent_effect(position, ()):
+        if await self._has_parent_effect(position, rollback_ids=()):
             raise PersonNeeded(PARENT_EFFECT_REASON)
         return resource
 
@@ -326,11 +326,8 @@ class Resources:
             state = await self._call_log.fetch_state(parent.call_id)
             if isinstance(state, Kept):
                 return True
-            if (
-                isinstance(state, Committed)
-                and parent.call_id not in rollback_ids
-                and not await self._has_undo_started(parent)
-            ):
+            is_outside_rollback = parent.call_id not in rollback_ids
+            if isinstance(state, Committed) and is_outside_rollback and not await self._has_undo_started(parent):
                 return True
         return False
 
@@ -338,50 +335,37 @@ class Resources:
         """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
         for name, position in (await self.fetch_claim_positions(call)).items():
             claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
-            last_writer = None
-            if claim is not None:
-                last_writer = claim.undoes or claim.call
+            last_writer = None if claim is None else (claim.undoes or claim.call)
             is_nested_claim = claim is not None and call in claim.position.ancestors
-            if (
-                not is_nested_claim
-                and await self._find_later_effect(name, last_writer, call, position.previous, rollback_ids) is not None
-            ):
+            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
                 return True
             if await self._has_parent_effect(position, rollback_ids):
                 return True
         return False
 
     async def _find_later_effect(
-        self,
-        name: str,
-        last_writer: CallRef | None,
-        call: CallRef,
-        previous_writer: CallRef | None,
-        rollback_ids: Collection[str],
+        self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, rollback_ids: Collection[str]
     ) -> _LaterEffect | None:
         """Return the newest change that a later call may have made, or None. Expired calls count as changes.
 
-        Follow the claim links back from `last_writer` to `call` or its `previous_writer`, ignoring `rollback_ids`,
-        which are about to be undone.
+        Follow the claim links back from `writer` to `call` or its predecessor, ignoring `rollback_ids`, which are about
+        to be undone.
         """
-        while last_writer not in (call, previous_writer):
-            if last_writer is None or (
-                last_writer.call_id not in rollback_ids
-                and await self._call_log.may_have_effect(last_writer.call_id) is not False
-            ):
-                return _LaterEffect(last_writer)
-            position = (await self.fetch_claim_positions(last_writer)).get(name)
-            if position is None:
+        while writer not in (call, position.previous):
+            if writer is None:
                 return _LaterEffect(None)
-            last_writer = position.previous
+            if writer.call_id not in rollback_ids and await self._call_log.may_have_effect(writer.call_id) is not False:
+                return _LaterEffect(writer)
+            link = (await self.fetch_claim_positions(writer)).get(name)
+            if link is None:
+                return _LaterEffect(None)
+            writer = link.previous
         return None
 
     async def fetch_claim_positions(self, call: CallRef) -> Mapping[str, ClaimPosition]:
         """Return the call's claim positions by resource name. Empty if its tool has not started."""
         start = await self._call_log.ledger(ledgers.tool_start(call)).fetch_newest_entry()
-        if start is None:
-            return {}
-        return start.claims
+        return {} if start is None else start.claims
 
 
 async def _read_claim_expiry_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:
@@ -416,12 +400,12 @@ class ResourceWait:
         self._ancestor_ids = {run.call_id for run in ancestors}
         # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
         self._queue_group = next((run.call_id for run in ancestors if run.resources), "")
-        self._joined_queues: dict[tuple[str, str], asyncio.Event] = {}
+        self._joined_queues: dict[QueueKey, asyncio.Event] = {}
 
-    async def join(self, queue_key: tuple[str, str], deadline_s: float | None) -> bool:
+    async def join(self, queue_key: QueueKey, deadline_s: float | None) -> bool:
         """Wait to reach the front of a local queue. Raise BusyError at the deadline.
 
-        Without a deadline, return whether the call is at the front. It keeps its position either way.
+        With NO_WAIT, return whether the call is at the front. It keeps its position either way.
         """
         if queue_key not in self._joined_queues:
             self._joined_queues[queue_key] = self._resources.join_queue(queue_key)
@@ -435,10 +419,7 @@ class ResourceWait:
         return is_first.is_set()
 
     async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        """Wait until all the resources are free, and return them. Raise BusyError at the deadline.
-
-        Without a deadline, return None instead of waiting.
-        """
+        """Return the resources once all are free. Raise BusyError at the deadline, or return None with NO_WAIT."""
         for name in self._names:
             if not await self.join((name, self._queue_group), deadline_s):
                 return None
@@ -457,7 +438,7 @@ class ResourceWait:
             return await wait_until_free()
         resource = None
         if not self._resources.update_contention(name):
-            resource = await self._resources.wait_until_free(name, self._ancestor_ids, None)
+            resource = await self._resources.wait_until_free(name, self._ancestor_ids, NO_WAIT)
         if resource is not None or deadline_s is None:
             return resource
         ticket = self._tickets[name] = self._resources.create_ticket(name, self._is_running)

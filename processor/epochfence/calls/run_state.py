@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
+from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.system.bulkhead import ThreadSlot
 
 HEARTBEAT_INTERVAL_MS = 2_000
@@ -121,6 +122,10 @@ class Run:
         return self.phase
 
     @property
+    def ref(self) -> CallRef:
+        return CallRef(self.call_id, self.incarnation)
+
+    @property
     def is_running(self) -> bool:
         """Whether the tool's result is still pending."""
         return self.task is None or not self.task.done()
@@ -211,10 +216,8 @@ class RunningCall(ToolRun):
     @classmethod
     def of(cls, given: ToolRun, run: Run) -> "RunningCall":
         """Combine the planner's `ToolRun` with the local run and its deadline."""
-        call_fields = given.call_id, given.tool, given.arguments
-        return cls(
-            *call_fields, given.token, given.idempotency_key, given.execution_id, run.deadline_s, given.attempt, run
-        )
+        call_fields = given.call_id, given.tool, given.arguments, given.token, given.idempotency_key, given.execution_id
+        return cls(*call_fields, deadline_s=run.deadline_s, attempt=given.attempt, run=run)
 
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
@@ -225,6 +228,7 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
     """Build the `Effect` to pass to `lookup` for a call that is not being undone."""
     key = call.idempotency_key
     arguments = call.arguments or b""
+    # `Effect` requires an undo attempt, so make a placeholder without a late result or an execution id.
     run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
-    effect = Effect(call.call_id, arguments, key, None, before, labels, False, run)
+    effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
     return replace(effect, check_last=call.run.raise_if_obsolete) if isinstance(call, RunningCall) else effect

@@ -74,12 +74,10 @@ async def _noop_undo(effect: Effect) -> None:
 async def _run_in_span(call: Call) -> Ended:
     """Run the call in an OpenTelemetry span tagged with its call_id and outcome."""
     with tracing.span("call", call.request.tool.name):
-        call_result = await call.run()
-        state = outcome_to_state(call_result.outcome)
-        tracing.annotate_span(
-            call_id=call_result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE
-        )
-    return call_result
+        result = await call.run()
+        state = outcome_to_state(result.outcome)
+        tracing.annotate_span(call_id=result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
+    return result
 
 
 async def _await_shielded(task: "asyncio.Task[Ended]") -> Ended:
@@ -229,9 +227,8 @@ class Calls:
         requests = [(call.request.tool.name, call.call_id) for call in self._task_by_call.copy()]
         runs = self.unfinished.runs.copy().values()
         active = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_running}
-        return [
-            (tool, call_id) for tool, call_id in (*requests, *active.difference(requests)) if self._is_user_tool(tool)
-        ]
+        calls = [*requests, *active.difference(requests)]
+        return [(tool, call_id) for tool, call_id in calls if self._is_user_tool(tool)]
 
     def _is_user_tool(self, tool: str) -> bool:
         return tool.removeprefix(self._services.agent) not in self._builtin_tools
@@ -267,10 +264,8 @@ class Calls:
         if request.labels:
             validate_labels(request.labels, request.tool.name)
         if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:
-            max_labels = MAX_USER_LABELS - 1
-            raise UsageError(
-                f'{request.tool.name}: a call with in_doubt="finish" may have {max_labels} labels. Remove one'
-            )
+            limit = MAX_USER_LABELS - 1
+            raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
         if request.before is not None and not request.resources:
             raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
         call = Call(self._services, request, self._apply_cancellation)
@@ -352,10 +347,7 @@ class Calls:
                 # Query a dummy ledger to fail early if the processor does not support ledgers.
                 await self.log.ledger(attempts_ledger(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_checked_ledgers = True
-            if tracing.is_tracing():
-                call_result = await _run_in_span(call)
-            else:
-                call_result = await call.run()
+            call_result = await (_run_in_span(call) if tracing.is_tracing() else call.run())
             if call.request.identity.is_key and call.request.tool.name != self._builtin_tools[TRANSACTION].name:
                 self._warn_if_keys_expire_soon(self.log.retention_ms)
             return call_result
@@ -404,9 +396,8 @@ class Calls:
                 state = require_known(await self.log.planner.cancel(call_id))
                 # A finishing call that already timed out would still keep a late result, so abort that too.
                 if isinstance(state, Compensating | Escalated):
-                    state = await abort_call(
-                        self.log, state, await self.log.fetch_tool_call(call_id, state.incarnation)
-                    )
+                    tool_call = await self.log.fetch_tool_call(call_id, state.incarnation)
+                    state = await abort_call(self.log, state, tool_call)
             except ClusterError:
                 if self._is_closing:
                     raise
@@ -468,18 +459,10 @@ class Calls:
         history. `within` is the tool or transaction that encloses the caller. Pass the calls that are then reported to
         the model to `record_told`.
         """
-        services = self._services
+        timeout_ms = self._services.wait_timeout_ms
         parent_ids = [] if within is None else [run.lineage.call_id for run in within.chain]
         return await conversations.fetch_updates(
-            self.log,
-            services.agent,
-            conversation,
-            bookmark,
-            is_lost,
-            parent_ids,
-            services.wait_timeout_ms,
-            head,
-            reader,
+            self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 
     async def add_facts(self, seen: conversations.Seen) -> conversations.Seen:

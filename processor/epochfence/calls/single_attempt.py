@@ -13,7 +13,7 @@ import asyncio
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from epochfence.calls.call_log import CallState, require_known, to_call_ref
+from epochfence.calls.call_log import CallLog, CallState, require_known, to_call_ref
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
@@ -76,7 +76,7 @@ class SingleAttempt:
             duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
             self._ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
-        self._call_run = services.create_call_run(history)
+        self._driver = services.create_driver(history)
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool. With `is_delayed`, record the lease, since replicas cannot infer it from the open time."""
@@ -88,10 +88,10 @@ class SingleAttempt:
         open_calls = self._services.open_calls
         try:
             if isinstance(state, Permit):
-                state = require_known(await self._call_run.wait_for_outcome(self._permit, self._get_deadline_s))
+                state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
             # Break the reference cycle, which is costly to garbage-collect.
-            del self._call_run
+            del self._driver
             if self._has_attempt and isinstance(state, Committed | Failed):
                 open_calls.runs.pop(self.run.call_id, None)
             elif self._has_attempt:
@@ -107,14 +107,14 @@ class SingleAttempt:
         query = build_state_query(call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Permit) and state.token != self._permit.token:
+            # The call has a new epoch or incarnation, which the attempt ledger does not describe.
             self._permit = state
             self._ledger = None
         recovery_tasks = []
         if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:
             if self.run.tool.lookup is not None:
-                recovery_tasks.append(
-                    asyncio.create_task(_complete_by_lookup(self._services, self._request, state, self._ledger))
-                )
+                lookup = _complete_by_lookup(self._call_log, self._request, state, self._ledger)
+                recovery_tasks.append(asyncio.create_task(lookup))
             if self._ledger is not None and self._tool_call.arguments == self._request.arguments:
                 recovery_tasks.append(asyncio.create_task(self._take_over(self._ledger)))
         try:
@@ -137,9 +137,8 @@ class SingleAttempt:
         open_calls = self._services.open_calls
         while True:
             snapshot = await retry(ledger.read)
-            due_ms = rules.takeover_ms(
-                snapshot.attempts, age_ms=self._call_log.now_ms() - self._tool_call.occurred_at_ms
-            )
+            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
+            due_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
             if due_ms is None or self.run.call_id in open_calls.runs or not self._call_log.has_ledgers:
                 return
             remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
@@ -165,7 +164,7 @@ class SingleAttempt:
                     self.run.release_slot()
             if acquired is not None:
                 break
-        self._start_attempt(acquired.attempts.started_count, [], is_delayed=False)
+        self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
         open_calls.follow(self.run.call_id)
         try:
             # Keep the call marked as locally handled until `join` cancels this task.
@@ -178,9 +177,8 @@ class SingleAttempt:
     def _start_attempt(self, attempt_number: int, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         self._has_attempt = True
         self._services.open_calls.runs[self.run.call_id] = self.run
-        self._call_run.start(
-            self._tool_call, partial(self._run_attempt, free_resources, is_delayed), self._permit, attempt_number
-        )
+        run_attempt = partial(self._run_attempt, free_resources, is_delayed)
+        self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
 
     async def _run_attempt(self, free_resources: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
         """Run one attempt for the planner. Return the result to log, or raise NoEffect if no attempt had an effect.
@@ -258,15 +256,12 @@ async def _execute_with_lookup(request: Request, call: RunningCall, before: byte
         return result
 
 
-async def _complete_by_lookup(
-    services: Services, request: Request, permit: Permit, ledger: AttemptLedger | None
-) -> None:
+async def _complete_by_lookup(log: CallLog, request: Request, permit: Permit, ledger: AttemptLedger | None) -> None:
     """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
-    call_log = services.call_log
     with suppress(EpochfenceError):
-        tool_call = await call_log.fetch_tool_call(permit.call_id, permit.incarnation)
-        start = await call_log.ledger(ledgers.tool_start(to_call_ref(permit))).fetch_newest_entry()
-        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
+        tool_call = await log.fetch_tool_call(permit.call_id, permit.incarnation)
+        start = await log.ledger(ledgers.tool_start(to_call_ref(permit))).fetch_newest_entry()
+        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - log.now_ms()
         if remaining_ms <= 0:
             return
         deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
@@ -279,7 +274,7 @@ async def _complete_by_lookup(
             )
         except NoEffect as refusal:
             if await _block_further_attempts(ledger):
-                await call_log.planner.fail(permit, refusal.payload)
+                await log.planner.fail(permit, refusal.payload)
             return
         if result is not None:
-            await call_log.planner.complete(permit, await replace_if_oversized(call_log, request.tool, result))
+            await log.planner.complete(permit, await replace_if_oversized(log, request.tool, result))

@@ -58,21 +58,15 @@ class SkippedCalls:
                 await self._join_search()
         finally:
             self._pending_queries.remove((target, since_ms))
-        return [
-            call_id
-            for call_id, opened_ms in self._history_by_target[target].opened_ms_by_id.items()
-            if opened_ms > since_ms
-        ]
+        history = self._history_by_target[target]
+        return [call_id for call_id, opened_ms in history.opened_ms_by_id.items() if opened_ms > since_ms]
 
     def apply(self, committed: CommittedDecision) -> None:
         """Update the cache with a live decision, or discard the cache if it has expired."""
         if not self._history_by_target:
             return
-        if (
-            self._search_task is None
-            and not self._pending_queries
-            and self._connection.now_ms() > self._cache_expiry_ms
-        ):
+        is_idle = self._search_task is None and not self._pending_queries
+        if is_idle and self._connection.now_ms() > self._cache_expiry_ms:
             self._history_by_target = {}
         else:
             self._record_opening(committed)

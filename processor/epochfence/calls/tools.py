@@ -13,7 +13,7 @@ from typing import Literal, get_args
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.function_runner import PreStartCheck
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
+from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 

@@ -98,9 +98,8 @@ class Transaction:
 
         The transaction's name is scoped to its conversation, its parent call (`outer`) and its `step`.
         """
-        await self._services.call_log.ledger(ledgers.conversation(conversation or self.name)).require_head(
-            "a transaction"
-        )
+        ledger = self._services.call_log.ledger(ledgers.conversation(conversation or self.name))
+        await ledger.require_head("a transaction")  # fail early if the processor does not support ledgers
         loop = asyncio.get_running_loop()
         self._started: asyncio.Future[Run] = loop.create_future()
         self._block_exit: asyncio.Future[BaseException | None] = loop.create_future()
@@ -115,7 +114,7 @@ class Transaction:
             parts.append(f"#{occurrence}")
 
         def run_id(number: int) -> str:
-            self.number = number
+            self.number = number  # track the run that the request has reached
             return _build_call_id(*parts, str(number))
 
         arguments = json.dumps({"name": self.name}).encode()
@@ -133,6 +132,7 @@ class Transaction:
         if self._started.done():
             self.outer = self._started.result()
             return None
+        # The request ended without starting the block, for example with the outcome of an earlier transaction.
         call_result = self._call_task.result()
         if not isinstance(call_result.outcome, Committed):
             return call_result
@@ -186,12 +186,8 @@ class Transaction:
     @property
     def calls_with_effect(self) -> dict[str, str]:
         """Tool names by call_id for the calls that may have had an effect, including those in nested blocks."""
-        results = [(call.result, call.tool) for call in self._all_calls]
-        return {
-            result.outcome.call_id: tool
-            for result, tool in results
-            if result and not isinstance(result.outcome, Failed)
-        }
+        outcomes = [(call.result.outcome, call.tool) for call in self._all_calls if call.result]
+        return {outcome.call_id: tool for outcome, tool in outcomes if not isinstance(outcome, Failed)}
 
     @property
     def has_all_undos(self) -> bool:
@@ -224,18 +220,16 @@ class Transaction:
 
     def _warn_of_calls_left_running(self) -> None:
         """Warn about successful calls whose results the block may not have read."""
-        unawaited_tool_by_id = {}
+        left_running = {}
         awaited_ids = set()
         for call in self._direct_calls:
             if call.is_abandoned or call.result is None or not isinstance(call.result.outcome, Committed):
                 continue
             if call.is_left_running:
-                unawaited_tool_by_id[call.result.outcome.call_id] = call.tool
+                left_running[call.result.outcome.call_id] = call.tool
             else:
                 awaited_ids.add(call.result.outcome.call_id)
-        descriptions = [
-            f"{tool} ({call_id})" for call_id, tool in unawaited_tool_by_id.items() if call_id not in awaited_ids
-        ]
+        descriptions = [f"{tool} ({call_id})" for call_id, tool in left_running.items() if call_id not in awaited_ids]
         if descriptions:
             log.warning(
                 "a transaction's block has not waited for some calls, and has not cancelled them. Their effects stand",
@@ -249,15 +243,11 @@ class Transaction:
 
         These are abandoned calls, and timed-out ones, which may still succeed under `in_doubt="finish"`.
         """
-        observed_outcomes = [
-            call.result.outcome for call in self._direct_calls if call.result is not None and not call.is_abandoned
-        ]
-        succeeded_ids = {outcome.call_id for outcome in observed_outcomes if isinstance(outcome, Committed)}
+        observed = [call.result.outcome for call in self._direct_calls if call.result and not call.is_abandoned]
+        succeeded_ids = {outcome.call_id for outcome in observed if isinstance(outcome, Committed)}
         unobserved = []
         for call in self._direct_calls:
-            outcome = None
-            if call.result is not None:
-                outcome = call.result.outcome
+            outcome = call.result.outcome if call.result else None
             if call.rollback_task is not None or (outcome is not None and outcome.call_id in succeeded_ids):
                 continue
             if call.is_abandoned or isinstance(outcome, Compensating):
@@ -271,9 +261,7 @@ class Transaction:
         error = call.rollback_task.exception()
         if isinstance(error, ClusterError):
             raise error
-        call_result = None
-        if error is None:
-            call_result = call.rollback_task.result()
+        call_result = call.rollback_task.result() if error is None else None
         if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self.name)

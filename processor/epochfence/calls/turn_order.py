@@ -8,7 +8,8 @@ overlap and retries can arrive late, so ledger order alone is not enough:
 2. A turn follows the turn that the application declared as its `after`.
 3. Turns not related by rule 2 are ordered by their start positions.
 
-A *declared* turn id comes from the application; other ids come from the agent framework.
+For example, turn 2 declares `after=1`, and a slow call of turn 1 is logged during turn 2. A rollback after turn 1 keeps
+that call. A *declared* turn id comes from the application; other ids come from the agent framework.
 """
 
 from collections.abc import Iterable, Iterator
@@ -104,9 +105,8 @@ class TurnOrder:
         if request.is_model_call and not self._start_by_turn:
             self.has_ids_from_start = False
         self._has_model_call |= request.is_model_call
-        self._requests.append(
-            _TurnRequest(position, request.call_id, turn, position if turn is None else self._start_by_turn[turn])
-        )
+        turn_start = position if turn is None else self._start_by_turn[turn]
+        self._requests.append(_TurnRequest(position, request.call_id, turn, turn_start))
 
     def _iter_chain(self, turn: str | None) -> Iterator[str]:
         """Yield the turn and its declared predecessors, newest first."""
@@ -126,18 +126,14 @@ class TurnOrder:
             first_start = min(self._start_by_turn.values())
             return {request.position for request in self._requests if request.turn or request.position > first_start}
         kept_turns = set(self._iter_chain(kept_turn))
-        later_turns = {
-            turn for turn in self._predecessor_by_turn.keys() - kept_turns if kept_turn in self._iter_chain(turn)
-        }
+        kept_start = self._start_by_turn[kept_turn]
+        other_turns = self._predecessor_by_turn.keys() - kept_turns
+        later_turns = {turn for turn in other_turns if kept_turn in self._iter_chain(turn)}
         positions = set()
         kept_call_ids = set()
         for request in reversed(self._requests):
-            started_later = request.turn not in kept_turns and request.turn_start > self._start_by_turn[kept_turn]
-            was_undone = (
-                request.position
-                < self._rollback_position_by_id.get(request.call_id, 0)
-                < self._start_by_turn[kept_turn]
-            )
+            started_later = request.turn not in kept_turns and request.turn_start > kept_start
+            was_undone = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
             if request.turn not in later_turns and not started_later:
                 kept_call_ids.add(request.call_id)
             elif request.call_id not in kept_call_ids and not was_undone:
