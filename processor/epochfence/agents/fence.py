@@ -36,6 +36,7 @@ from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.nested_effects import describe_nested_effects, may_have_nested_effects
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
+from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
@@ -542,10 +543,10 @@ class Fence(LegacyRunMixin):
         with use_digests(await precompute_digests(tool, self._runtime_tools[tool.name].name, arguments)):
             call = self._create_call(tool, arguments)
         try:
-            return call.get_result(await call.run(call.build_body(args, named)))
+            return call.results.get_result(await call.run(call.invocation.build_body(args, named)))
         except NotDone as error:
             not_done = error
-        raise call.to_caller_error(not_done)
+        raise call.results.to_caller_error(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call. May return a coroutine if the tool is a sync wrapper of an `async def`."""
@@ -553,14 +554,14 @@ class Fence(LegacyRunMixin):
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._create_call(tool, dict(tool.signature.bind(*args, **named).arguments))
-        is_in_transaction = call.is_in_database_transaction()
+        is_in_transaction = is_in_database_transaction(tool)
         try:
             if loop is not None:
-                return call_wrapper(call, call.build_body(args, named), loop)
-            return call.get_sync_result(call.run_blocking(call.build_body(args, named)))
+                return call_wrapper(call, call.invocation.build_body(args, named), loop)
+            return call.results.get_sync_result(call.run_blocking(call.invocation.build_body(args, named)))
         except NotDone as error:
             not_done = error
-        raise call.to_caller_error(not_done, is_in_transaction=is_in_transaction)
+        raise call.results.to_caller_error(not_done, is_in_transaction=is_in_transaction)
 
 
 # ---- setup and teardown helpers --------------------------------------------------------------------------------------

@@ -35,12 +35,16 @@ def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_lo
     call_future = call.submit(detect_coroutine)
     futures: list[Future[Any]] = [call_future, coroutine_returned]
     wait(futures, return_when=FIRST_COMPLETED)
-    return _await_result(call, call_future) if coroutine_returned.done() else call.get_sync_result(call_future.result())
+    return (
+        _await_result(call, call_future)
+        if coroutine_returned.done()
+        else call.results.get_sync_result(call_future.result())
+    )
 
 
 async def _await_result(call: FencedCall, call_future: "Future[Ended]") -> Any:
     try:
-        return call.get_result(await asyncio.wrap_future(call_future))
+        return call.results.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:
         not_done = error
-    raise call.to_caller_error(not_done)
+    raise call.results.to_caller_error(not_done)

@@ -8,8 +8,7 @@ from types import ModuleType
 
 FORMER_NAMES = {
     "agents.decorator": "tool_of=find_fenced_tool",
-    "agents.fenced_call": """running_loop=find_running_loop stored_answer=serialize_result
-        value_of=deserialize_result_for_model""",
+    "agents.fenced_call": "running_loop=find_running_loop",
     "agents.history.missed_calls": """News=PendingUpdate Path=CallPath knows_all=assume_known
         listed=to_listed_call recalled=format_recalled_call with_mark=find_by_tag""",
     "agents.history.model_messages": """Given=NotDoneOutcome answer_lost=build_result_lost_error

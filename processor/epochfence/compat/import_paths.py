@@ -298,6 +298,8 @@ MOVED = {
 """Old module path -> current path, both without the `epochfence.` prefix."""
 
 ELSEWHERE = {
+    "agents.calls.stored_answer": "agents.values.answers",
+    "agents.calls.value_of": "agents.result_conversion",
     "stories.remarks.without_credentials": "text.secret_masking",
     "audit.answers.Answered": "replay.input_matching",
     "audit.history.LoggedDecision": "replay.sealed_runs",
@@ -319,6 +321,8 @@ ELSEWHERE = {
 """Old qualified name -> current module, for attributes that did not move with the rest of their module."""
 
 RENAMED = {
+    "agents.calls.stored_answer": "serialize_result",
+    "agents.calls.value_of": "deserialize_result_for_model",
     "agents.mcp_proxy.config.FencedTool": "ToolConfig",
     "agents.mcp_proxy.fence.Fence": "ProxyFence",
     "agents.mcp_proxy.session.Answer": "ServerResponse",

@@ -5,7 +5,7 @@ from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from unittest import mock
 
-from epochfence.agents import fenced_call, runtime_tools
+from epochfence.agents import fenced_call, runtime_tools, tool_invocation
 from epochfence.calls.request import Services
 from epochfence.calls.undoing import compensation
 from epochfence.clients.undo_slots import UndoSlots
@@ -52,7 +52,7 @@ def _tool_waits_last():
     with (
         mock.patch.object(Services, "request_slot", return_value=None),
         mock.patch.object(fenced_call.FencedCall, "_run_attempt", queued),
-        mock.patch.object(fenced_call, "_require_not_aborted"),
+        mock.patch.object(tool_invocation, "_require_not_aborted"),
     ):
         yield
 

@@ -20,7 +20,6 @@ from functools import cache
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
-from epochfence.agents.fenced_call import deserialize_result_for_model
 from epochfence.agents.history.model_messages import (
     NotDone,
     build_aborted_error,
@@ -37,6 +36,7 @@ from epochfence.agents.history.rules import DO_NOT_REPEAT, format_redacted_call,
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
+from epochfence.agents.result_conversion import deserialize_result_for_model
 from epochfence.agents.scope.call_sites import CallSite, short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls

@@ -151,9 +151,15 @@ class EnclosedCall(Protocol):
     """A fenced call that was made directly within a model's tool call."""
 
     is_direct: bool
-    is_abandoned: bool
     has_ended: bool
-    not_done: NotDone | None
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the caller has stopped waiting for the result."""
+
+    @property
+    def not_done(self) -> NotDone | None:
+        """The error with which the call ended, if any."""
 
     async def roll_back(self) -> NotDone | None:
         """Roll back a call whose result will not reach the model. Return the error to show instead."""

@@ -121,7 +121,7 @@ class FrameworkExecution:
         finished = self._register_invocation(self._running.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
-            with self._call.enter_tool_site(self._running):
+            with self._call.invocation.enter_tool_site(self._running):
                 yield
         except BaseException as error:
             self.error = error
@@ -205,13 +205,13 @@ class FrameworkExecution:
         if isinstance(self.error, self._interrupt_types):
             return NoEffect({"asks": True})
         assert self._call is not None
-        self._call.error = self.error
-        return self._call.build_refusal(self.error)
+        self._call.invocation.error = self.error
+        return self._call.invocation.build_refusal(self.error)
 
     def get_response(self, call_result: Ended) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
-        self._call.warn_if_key_conflict()
+        self._call.results.warn_if_key_conflict()
         payload = (
             parse_json_object(call_result.outcome.payload)
             if isinstance(call_result.outcome, Committed | Failed)
@@ -224,7 +224,7 @@ class FrameworkExecution:
         cause = deserialize_error(payload, self.tool.no_effect) if call_result.run is None else self.error
         if "asks" in payload and cause is not None:
             raise cause
-        raise self._call.build_failure(call_result, cause) from cause
+        raise self._call.results.build_failure(call_result, cause) from cause
 
 
 PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)

@@ -1,0 +1,157 @@
+"""Wait for a fenced call on behalf of its caller, and react if that caller stops waiting.
+
+A call is *abandoned* once its caller will no longer receive the result, e.g. when `wait_for(book(12), 1)` times out.
+The booking may still succeed, so the enclosing transaction is notified, and a step with `on_cancel="undo"` aborts the
+call. Neither happens while another caller is waiting for the same key.
+
+`Started` is the runtime's handle of a running call, and `Ended` is its result.
+"""
+
+from functools import partial
+
+from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
+from epochfence.calls import Calls, Ended, OuterCallEndedError, Request
+from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.key_conflicts import KeyConflict
+from epochfence.calls.runtime import Started
+from epochfence.calls.transactions import NestedCall, Transaction
+from epochfence.clients.outcomes import Compensating
+
+
+class CallWaiter:
+    """One caller's wait. Must be created in the caller's task or thread.
+
+    `key_id` is the call_id derived from the tool's `key`, or "". `is_direct` means that the model requested this tool.
+    """
+
+    def __init__(
+        self,
+        bridge: RuntimeBridge,
+        site: call_sites.CallSite | None,
+        transaction: Transaction | None,
+        *,
+        key_id: str,
+        is_direct: bool,
+    ) -> None:
+        self._bridge = bridge
+        self._key_id = key_id
+        self._is_direct = is_direct
+        self._abort_callbacks = None if site is None else site.abort_callbacks
+        self._transaction = transaction
+        self._transaction_entry: NestedCall | None = None
+        self._thread_future = None if transaction is None else get_thread_future()
+        # Inside a model's tool call, the framework receives the result.
+        is_in_model_call = site is not None and site.is_model_call
+        self.tracker = None if transaction is None or is_in_model_call else _create_tracker(transaction)
+        self._is_waiting = False
+        self.is_abandoned = False
+        self.runtime_call: Started | Ended | None = None
+        """Replaced by the result on completion, to break the reference cycle through the request."""
+        self.key_conflict: KeyConflict | None = None
+        self.advice_inputs = AdviceInputs()
+
+    async def start_and_wait(self, tool_name: str, request: Request) -> Ended:
+        """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
+        runtime = self._bridge.runtime
+        waiters_by_key = self._bridge.waiters_by_key
+        if self._transaction is not None:
+            await self._transaction.until_calls_may_start()
+        if self.is_abandoned:
+            raise OuterCallEndedError
+        if request.exclusive_run is not None:
+            request.exclusive_run.raise_if_superseded()
+        self.runtime_call = started = runtime.start(request)
+        if self._transaction is not None:
+            roll_back = partial(_roll_back_in_transaction, runtime, started)
+            self._transaction_entry = NestedCall(tool_name, started.task, roll_back)
+            self._transaction.add(self._transaction_entry)
+            if self._thread_future is not None:
+                self._transaction.checks_of_callers.add(self._abandon_if_waiter_cancelled)
+        waiters_by_key[self._key_id] += 1
+        self._is_waiting = True
+        try:
+            self.runtime_call = await self._bridge.step_outcomes.wait(runtime, started)
+            self.key_conflict = started.call.conflict
+            self.advice_inputs = started.call.advice_inputs
+        finally:
+            self._is_waiting = False
+            waiters_by_key[self._key_id] -= 1
+            if not waiters_by_key[self._key_id]:
+                del waiters_by_key[self._key_id]
+            if not started.task.done():
+                self._abandon_in_transaction()
+            if self._transaction_entry is not None and self.tracker is not None and self.tracker.has_lost_waiter():
+                self._transaction_entry.is_left_running = True
+            if self._transaction is not None:
+                self._transaction.checks_of_callers.discard(self._abandon_if_waiter_cancelled)
+                self._abandon_if_waiter_cancelled()
+        return self.runtime_call
+
+    def watch_step(self) -> None:
+        """Abort the call if an enclosing step with `on_cancel="undo"` is cancelled before `unwatch_step`."""
+        if self._abort_callbacks is not None:
+            self._abort_callbacks.add(self._schedule_abort)
+
+    def unwatch_step(self) -> None:
+        if self._abort_callbacks is not None:
+            self._abort_callbacks.discard(self._schedule_abort)
+
+    def abandon(self) -> None:
+        """Handle a caller that stopped waiting. Inside a transaction or `on_cancel="undo"`, this rolls back."""
+        self.is_abandoned = True
+        if self._abort_callbacks is not None:
+            self._schedule_abort()
+        if self._transaction is not None:
+            # The call may already have finished on the fence's loop, with its result still in transit to the caller.
+            self._bridge.call_soon(self._abandon_if_finished)
+
+    def _schedule_abort(self) -> None:
+        """Abort the call for `on_cancel="undo"`. Thread-safe."""
+        self.is_abandoned = True
+        self._bridge.call_soon(self._abort)
+
+    def _abort(self) -> None:
+        if self.runtime_call is not None and not self._has_other_callers:
+            self._bridge.runtime.take_back_later(self.runtime_call)
+
+    def _abandon_if_waiter_cancelled(self) -> None:
+        """Abandon the call if its thread is no longer awaited, e.g. after `wait_for(to_thread(f))` timed out."""
+        if self._thread_future is not None and is_waiter_cancelled(self._thread_future):
+            self._abandon_in_transaction()
+
+    def _abandon_if_finished(self) -> None:
+        if self._transaction_entry is not None and self._transaction_entry.task.done():
+            self._abandon_in_transaction()
+
+    def _abandon_in_transaction(self) -> None:
+        """Notify the transaction that the caller will not receive the result. Must run on the fence's loop."""
+        entry = self._transaction_entry
+        self._transaction_entry = None
+        if self._transaction is None or entry is None or self._has_other_callers:
+            return
+        self._transaction.abandon(entry, may_be_repeated=self._is_direct)
+
+    @property
+    def _has_other_callers(self) -> bool:
+        own_count = 1 if self._is_waiting else 0
+        return bool(self._key_id) and self._bridge.waiters_by_key[self._key_id] > own_count
+
+
+def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
+    """Track whether a transaction block is still waiting for a call that it made in another task or thread."""
+    caller_future = get_running_future()
+    if caller_future is None or caller_future is transaction.future_of_block:
+        return None
+    tracker = WaiterTracker(caller_future, transaction.future_of_block)
+    tracker.snapshot()
+    return tracker
+
+
+async def _roll_back_in_transaction(runtime: Calls, started: Started) -> Ended | None:
+    """Roll back a transaction's call. Request its undo explicitly, or `in_doubt="finish"` could still complete it."""
+    call_result = await runtime.take_back(started)
+    if call_result is not None and isinstance(call_result.outcome, Compensating):
+        await runtime.undo(call_result.outcome.call_id, wait=False)
+    return call_result

@@ -1,0 +1,250 @@
+"""Turn the logged result of a fenced call (`Ended`) into what its caller receives: a value or an exception.
+
+The first `book(12)` runs the function, so its own return value or exception is at hand. A duplicate does not run it,
+and both are rebuilt from the log. A call without a result raises `NotDone`, whose message is written for the model.
+
+A call is *direct* if the model requested this very tool. An *interrupt* (stored as "asks") is what a tool raises or
+returns to request user input. `Committed` is a success, and `Failed` is a failure that had no effect.
+"""
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from epochfence.agents.call_waiter import CallWaiter
+from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.history.model_messages import (
+    NotDone,
+    build_aborted_error,
+    build_no_effect_error,
+    build_result_lost_error,
+)
+from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
+from epochfence.agents.identity.changed_tools import ToolChangedError
+from epochfence.agents.scope import call_sites
+from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model
+from epochfence.agents.tool_errors.summaries import summarize_error
+from epochfence.agents.tool_invocation import ToolInvocation
+from epochfence.agents.tool_options import UNSET, FencedTool
+from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError
+from epochfence.agents.values.serialization import StoredValue, ValueChangedError, decode_bytes, has_omitted_fields
+from epochfence.calls import Ended
+from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.call_log import parse_json_object
+from epochfence.clients.function_runner import should_record_messages
+from epochfence.clients.outcomes import Committed, Failed
+from epochfence.errors import MisplacedError
+
+_WORKER_THREAD_WARNING = (
+    "runs in another thread, so that its caller can give it up. It is outside of its caller's database transaction: "
+    "call it before or after transaction.atomic()"
+)
+
+
+class ResultConverter:
+    """Builds one call's return value or exception. `model_call` is the model's tool call directly around it, if any."""
+
+    def __init__(
+        self,
+        bridge: RuntimeBridge,
+        invocation: ToolInvocation,
+        waiter: CallWaiter,
+        model_call: call_sites.ModelCall | None,
+        *,
+        is_direct: bool,
+    ) -> None:
+        self._bridge = bridge
+        self._tool = invocation.tool
+        self._invocation = invocation
+        self._waiter = waiter
+        self._model_call = model_call
+        self._is_direct = is_direct
+        self._declared_error: BaseException | None = None
+        """An exception covered by `no_effect`. The caller receives it instead of NotDone."""
+        self.not_done: NotDone | None = None
+
+    def get_result(self, call_result: Ended) -> Any:
+        """Return the call's value, or raise the tool's interrupt or NotDone (see `to_caller_error`)."""
+        outcome = call_result.outcome
+        self.warn_if_key_conflict()
+        stored = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
+        # A value that matched `refused` is logged as a failure, but is still returned.
+        if isinstance(outcome, Committed) or "refused" in stored:
+            return self._get_return_value(call_result, stored)
+        ran_here = call_result.run is not None
+        cause = self._invocation.error
+        if "asks" in stored and ran_here:
+            if cause is None:
+                return self._invocation.return_value
+            raise cause
+        if ran_here or cause is not None:
+            self._declared_error = cause if cause is not None and self._tool.declared_errors.covers(cause) else None
+        else:
+            cause = self._declared_error = deserialize_error(stored, self._tool.no_effect)
+        self.not_done = self.build_failure(call_result, cause)
+        raise self.not_done from cause
+
+    def get_sync_result(self, call_result: Ended) -> Any:
+        """Like `get_result`, but return a coroutine if the sync tool returned one, since its caller will await it."""
+        result = self.get_result(call_result)
+        if not self._tool.wraps_coroutine_function or self._is_direct:
+            return result
+        assert isinstance(call_result.outcome, Committed | Failed), "the call has an answer"
+        was_awaitable = self._invocation.was_awaitable or AWAITED in parse_json_object(call_result.outcome.payload)
+        return _return_async(result) if was_awaitable else result
+
+    def warn_if_key_conflict(self) -> None:
+        """Warn if the outcome belongs to a call with the same key but different arguments."""
+        if self._waiter.key_conflict is not None:
+            warn_key_conflict(self._tool.name, self._waiter.key_conflict)
+
+    def _get_return_value(self, call_result: Ended, stored: dict[str, Any]) -> Any:
+        """Return the original object, or deserialize the stored result."""
+        outcome = call_result.outcome
+        invocation = self._invocation
+        if isinstance(outcome, Committed):
+            if invocation.site is not None and invocation.site.step.deduplicate:
+                invocation.site.step.returned.add(get_call_fingerprint(invocation.arguments))
+            # The log may have accepted the result of a different attempt.
+            local_payload = invocation.success_payload
+            has_local_value = local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
+        else:
+            has_local_value = invocation.return_value is not UNSET
+        if has_local_value and (CONVERTED in stored or NOT_STORED in stored):
+            return invocation.return_value
+        if NOT_STORED in stored:
+            self._raise_result_not_stored(call_result, stored[NOT_STORED])
+        # For an unannotated tool, application code always gets the JSON form, so that first runs and replays agree.
+        needs_json_form = self._model_call is None and not self._tool.forms["return"].is_annotated
+        if has_local_value and call_result.run is not None and not needs_json_form:
+            return invocation.return_value
+        return self._deserialize(stored, outcome.call_id)
+
+    def _deserialize(self, stored: dict[str, Any], call_id: str) -> Any:
+        rebuild = None if self._model_call is None else self._model_call.rebuild
+        deserialize = deserialize_result_for_model if self._is_direct else _deserialize_result
+        try:
+            return deserialize(self._tool, stored, for_framework=self._model_call is not None, rebuild=rebuild)
+        except ValueChangedError as error:
+            message = f"{self._tool.name} has run before ({call_id}), and did not run again. Its answer is in the log"
+            raise ToolChangedError(f"{message}, but {error}", call_id) from None
+
+    def _raise_result_not_stored(self, call_result: Ended, reason: str) -> NoReturn:
+        """Report a duplicate call whose original result could not be stored.
+
+        A model gets NotDone with a message saying that the call succeeded. Application code gets a different exception,
+        because it would treat NotDone as a failure.
+        """
+        if self._is_direct or isinstance(call_result.outcome, Failed):
+            self.not_done = self.build_failure(call_result, None)
+            raise self.not_done
+        message = f"{self._tool.name} has succeeded ({call_result.outcome.call_id}), and did not run again"
+        raise AnswerNotStoredError(f"{message}. Its answer is not in the log, because {reason}")
+
+    def build_failure(self, call_result: Ended, cause: BaseException | None) -> NotDone:
+        """Build the error for a call that ended without a result."""
+        outcome = call_result.outcome
+        name = self._tool.name
+        if isinstance(outcome, Committed):
+            error = build_result_lost_error(name, outcome)
+        elif isinstance(outcome, Failed):
+            error = build_no_effect_error(name, outcome, self._get_no_effect_reason(parse_json_object(outcome.payload)))
+        else:
+            advice_inputs = self._build_advice_inputs(cause)
+            error = build_aborted_error(name, outcome, advice_inputs, show_errors=self._bridge.show_errors)
+        error.__cause__ = cause
+        return error
+
+    def _build_advice_inputs(self, cause: BaseException | None) -> AdviceInputs:
+        """Combine logged and local details of a failure. They determine the advice given to the model."""
+        inputs = self._waiter.advice_inputs
+        if self._model_call is not None and not self._is_direct:
+            # The enclosing tool may pass different arguments on a retry.
+            inputs = replace(inputs, deduplicates_repeats=False)
+        if isinstance(cause, Exception):
+            self._invocation.withhold_sensitive_message(cause)
+            logs_messages = should_record_messages(self._bridge.runtime.log.connection)
+            inputs = replace(inputs, error=summarize_error(cause, self._invocation.mask, logs_messages=logs_messages))
+        elif inputs.error is not None:
+            inputs = replace(inputs, error=inputs.error._replace(message=self._invocation.mask(inputs.error.message)))
+        return inputs
+
+    def _get_no_effect_reason(self, stored: dict[str, Any]) -> str:
+        """Return the stored message. If it was withheld from the log, fall back to the local exception."""
+        if stored.get("message") != "":
+            return str(stored.get("message", "it was refused" if "refused" in stored else "it did not begin"))
+        error = self._invocation.error
+        reason = "" if error is None else self._invocation.arguments.redact(format_error_for_model(error))
+        return reason or str(stored.get("error"))
+
+    def record_option_failure(self, option: str, error: BaseException) -> str:
+        """Return the reason to show the model. It includes the error's message only if `no_effect` covers it."""
+        self._invocation.withhold_sensitive_message(error)
+        if not self._tool.declared_errors.covers(error):
+            return f"{option} failed ({type(error).__name__})"
+        self._declared_error = error
+        return self._invocation.arguments.redact(format_error_for_model(error))
+
+    def to_caller_error(self, error: NotDone, *, is_in_transaction: bool = False) -> BaseException:
+        """Return the exception to raise: the tool's own if `no_effect` declares it, otherwise `error`.
+
+        `is_in_transaction` refers to a Django database transaction, which is then named as the likely cause.
+        """
+        cause = error.__cause__
+        if error.is_without_effect and cause is not None and cause is self._declared_error:
+            return cause
+        if is_in_transaction and cause is not None and cause is self._invocation.error:
+            error.__cause__ = MisplacedError(f"{self._tool.name} {_WORKER_THREAD_WARNING}")
+            error.__cause__.__cause__ = cause
+            error.add_note(str(error.__cause__))
+        return error
+
+
+def is_in_database_transaction(tool: FencedTool) -> bool:
+    """Return whether the calling thread is inside Django's `transaction.atomic()`, and warn once if so."""
+    django = sys.modules.get("django.db")
+    with suppress(Exception):  # Django may be imported and not be configured
+        if django is not None and any(db.in_atomic_block for db in django.connections.all(initialized_only=True)):
+            tool.warn_once(f"this tool {_WORKER_THREAD_WARNING}")
+            return True
+    return False
+
+
+def deserialize_result_for_model(
+    tool: FencedTool, stored: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None = None
+) -> Any:
+    """Deserialize a stored result, falling back to the stored JSON if the current types would alter it."""
+    if NOT_STORED in stored:
+        return f"{tool.name} was done. Its answer was not stored."
+    try:
+        return _deserialize_result(tool, stored, for_framework=for_framework, rebuild=rebuild)
+    except ValueChangedError:
+        return decode_bytes(stored.get("returned"), stored.get("shape"))
+
+
+def _deserialize_result(
+    tool: FencedTool, stored: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None
+) -> Any:
+    """Rebuild a result from its JSON. Raises ValueChangedError if the current return annotation would alter it."""
+    codec = tool.forms["return"]
+    json_value = stored.get("returned")
+    shape = stored.get("shape")
+    type_tag = stored.get("kind")
+    if CONVERTED in stored:
+        return decode_bytes(json_value, shape)
+    if for_framework and isinstance(shape, list) and has_omitted_fields(shape):
+        # Of [shape, exact form, exact shape], use the first: the model sees secrets masked, as on the first run.
+        shape = shape[0]
+        type_tag = None
+    if codec.is_annotated:
+        return codec.deserialize_checked(StoredValue(json_value, shape, type_tag))
+    if not for_framework:
+        return decode_bytes(json_value, shape)
+    value = codec.deserialize(json_value, shape)
+    return value if rebuild is None else rebuild(value)
+
+
+async def _return_async(value: Any) -> Any:
+    return value

@@ -1,0 +1,187 @@
+"""Run a `@fenced` function for the call runtime, and serialize what it returns or raises.
+
+For example, `return "booked"` becomes the payload `{"returned": "booked"}`, and an exception declared in `no_effect`
+becomes `NoEffect`, a definite failure. Any other exception propagates, which leaves the effect unknown.
+
+An *interrupt* (stored as "asks") is what a tool raises or returns to request user input before it has any effect.
+*Unlogged* values are arguments that must never reach the log, not even inside an error message.
+"""
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.awaiters import WaiterTracker
+from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
+from epochfence.agents.tool_errors.stored_errors import serialize_error
+from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
+from epochfence.agents.values.answers import CONVERTED, NOT_STORED, mark_awaited, serialize_result
+from epochfence.agents.values.arguments import CallArguments
+from epochfence.calls import RunningCall
+from epochfence.calls.run_state import Run
+from epochfence.clients.function_runner import NoEffect, should_record_messages
+from epochfence.clients.lazy_results import await_fully, require_has_run, to_sync_bool
+from epochfence.clients.tool_errors.messages import withhold_message
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
+
+
+class ToolInvocation:
+    """The local attempts of one call. `return_value` and `error` stay unset if the function does not run here."""
+
+    def __init__(
+        self,
+        fence: FenceInterface,
+        bridge: RuntimeBridge,
+        tool: FencedTool,
+        arguments: CallArguments,
+        site: call_sites.CallSite | None,
+        waiter_tracker: WaiterTracker | None,
+    ) -> None:
+        self._fence = fence
+        self._bridge = bridge
+        self.tool = tool
+        self.arguments = arguments
+        self.site = site
+        self._waiter_tracker = waiter_tracker
+        model_calls = () if site is None else site.model_calls
+        self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
+        self._run: Run | None = None
+        self.return_value: Any = UNSET
+        self.error: BaseException | None = None
+        self.success_payload: bytes | None = None
+        """`return_value` serialized, if it is a success. The log may still accept a different attempt's result."""
+        self.was_awaitable = False
+
+    def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[RunningCall], Any]:
+        """Return the callback that the runtime invokes per attempt. It runs the tool and serializes the result."""
+
+        async def async_body(call: RunningCall) -> bytes:
+            _require_not_aborted(call)
+            bound = self._bind_arguments(args, kwargs)
+            with self._classify_tool_errors(), self.enter_tool_site(call):
+                value = self._materialize(await await_fully(bound()))
+            return self._serialize_return_value(value)
+
+        async def finish_awaitable(awaitable: Awaitable[Any], site: call_sites.CallSite) -> bytes:
+            with self._classify_tool_errors(), call_sites.enter_site(site):
+                value = self._materialize(await await_fully(awaitable))
+            return self._serialize_return_value(value, was_awaitable=True)
+
+        def sync_body(call: RunningCall) -> bytes | Awaitable[bytes]:
+            _require_not_aborted(call)
+            bound = self._bind_arguments(args, kwargs)
+            site = self._start_attempt(call)
+            with self._classify_tool_errors(), call_sites.enter_site(site):
+                value = self._materialize(bound())
+            return finish_awaitable(value, site) if inspect.isawaitable(value) else self._serialize_return_value(value)
+
+        return async_body if inspect.iscoroutinefunction(self.tool.function) else sync_body
+
+    def enter_tool_site(self, call: RunningCall) -> AbstractContextManager[None]:
+        """Return a context manager in which other fenced calls become nested calls of this one."""
+        return call_sites.enter_site(self._start_attempt(call))
+
+    def _start_attempt(self, call: RunningCall) -> call_sites.CallSite:
+        """Record the start of an attempt, and return the call site for its nested calls."""
+        if self._waiter_tracker is not None:
+            # A thread may have made the call before the transaction block started waiting for it.
+            self._waiter_tracker.snapshot()
+        self._run = call.run
+        for value in self.arguments.unlogged_values:
+            for run in call.run.chain:
+                run.unlogged_arguments[id(value)] = value
+        return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_later_run)
+
+    def _materialize(self, value: Any) -> Any:
+        """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
+        is_lazy = inspect.isgenerator(value) or isinstance(value, map)
+        return list(value) if is_lazy and not self.tool.forms["return"].is_annotated else value
+
+    def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+        """Bind the arguments, restoring the logged value of any that an earlier attempt mutated."""
+        is_first_attempt = self._run is None
+        if is_first_attempt or not (logged := self.arguments.recover_mutated()):
+            return partial(self.tool.function, *args, **kwargs)
+        bound = self.tool.signature.bind(*args, **kwargs)
+        bound.arguments.update(logged)
+        return partial(self.tool.function, *bound.args, **bound.kwargs)
+
+    @contextmanager
+    def _classify_tool_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self.error = error
+            if isinstance(error, self.interrupt_types):
+                raise NoEffect({"asks": True}) from error
+            if self.tool.declared_errors.covers(error):
+                self.tool.declared_errors.warn_if_unchecked(error)
+                raise self.build_refusal(error) from error
+            self.tool.declared_errors.suggest_declaration(error)
+            raise
+
+    def build_refusal(self, error: BaseException) -> NoEffect:
+        """Build the NoEffect that logs `error` as a definite failure."""
+        self.withhold_sensitive_message(error)
+        logs_messages = should_record_messages(self._bridge.runtime.log.connection)
+        unlogged = self._collect_unlogged_values()
+        return NoEffect(serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, clients=unlogged))
+
+    def _serialize_return_value(self, value: Any, *, was_awaitable: bool = False) -> bytes:
+        """Return the success payload. Raises NoEffect if the value is an interrupt or matches `refused`."""
+        try:
+            require_has_run(self.tool.function, value)
+        except UsageError as error:
+            self.error = error
+            raise
+        self.was_awaitable = was_awaitable
+        self.return_value = value
+        self.success_payload = None
+        if isinstance(value, self.interrupt_types):
+            raise NoEffect({"asks": True})
+        codec = self.tool.forms["return"]
+        stored, payload = serialize_result(codec, value)
+        if was_awaitable:
+            stored, payload = mark_awaited(stored)
+        if NOT_STORED in stored:
+            self.tool.warn_once(
+                "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
+                why=stored[NOT_STORED],
+                what_to_do="return JSON values, a dataclass or a Pydantic model. An iterator is read outside the fence",
+            )
+        elif CONVERTED in stored:
+            self.tool.warn_once("this tool's answer is stored as JSON values, so a repeated call gets another type")
+        elif codec.is_annotated and not codec.is_lossless(value, stored["returned"], stored.get("shape")):
+            self.tool.warn_once(
+                "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
+            )
+        if self.tool.refused is not None and to_sync_bool(self.tool.refused(value)):
+            raise NoEffect(stored | {"refused": True})
+        self.success_payload = payload
+        return self.success_payload
+
+    def withhold_sensitive_message(self, error: BaseException) -> None:
+        """Keep the error's message out of the log if this call, a parent or a nested call has unlogged values."""
+        if unlogged := self._collect_unlogged_values():
+            withhold_message(error, only_clients=all(map(is_client, unlogged)))
+
+    def mask(self, text: str) -> str:
+        """Redact the unlogged values of this call, its parents and its nested calls, including partial matches."""
+        records = [SimpleNamespace(value=value) for value in self._collect_unlogged_values() if not is_client(value)]
+        return str(Mask(collect_secret_fragments(records)).apply(self.arguments.redact(text)))
+
+    def _collect_unlogged_values(self) -> list[Any]:
+        runs = [] if self._run is None else self._run.chain
+        return [*self.arguments.unlogged_values, *(value for run in runs for value in run.unlogged_arguments.values())]
+
+
+def _require_not_aborted(call: RunningCall) -> None:
+    """Check again just before the tool starts, since the caller's event loop may have been blocked for a while."""
+    if call.run.is_obsolete:
+        raise NoEffect(NOT_STARTED_PAYLOAD)
