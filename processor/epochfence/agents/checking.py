@@ -130,11 +130,8 @@ def check_tools(
         assert "'level'" in check_tools([grant]).problems[0].why
     """
     agent_prefix = "" if name is None else f"{name}/"
-    tools_by_name = {
-        agent_prefix + tool_name: tool
-        for tool in collect_tools(tools)[0].values()
-        for tool_name in (tool.name, *tool.was)
-    }
+    current_tools, _ = collect_tools(tools)
+    tools_by_name = {agent_prefix + alias: tool for tool in current_tools.values() for alias in (tool.name, *tool.was)}
     source_log = _open_log(log, connection)
     time_range = TimeRange(None if since is None else int(since.timestamp() * 1000))
     all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name)
@@ -221,15 +218,11 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     mismatches: list[ArgumentMismatch] = []
     if tool.undo is not None or tool.lookup is not None:
         mismatches += mismatch_by_parameter.values()
-    are_values_known = not stored.digests.keys() - {MODEL_ARGUMENTS_KEY} and all(
-        mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values()
-    )
-    if are_values_known and _has_key_changed(tool, values, call_id, dispatch.tool):
-        mismatches.append(
-            ArgumentMismatch(
-                MismatchConsequence.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values"
-            )
-        )
+    are_all_logged = stored.digests.keys() <= {MODEL_ARGUMENTS_KEY}
+    are_all_readable = all(mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
+    if are_all_logged and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
+        reason = "key= is new, has been removed, or gives another key for these values"
+        mismatches.append(ArgumentMismatch(MismatchConsequence.RUNS_AGAIN, reason))
     return mismatches
 
 
@@ -257,17 +250,13 @@ def _check_before_values(
 
     Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
     """
-    calls_with_before = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
-    call_by_ledger = {
-        LEDGER_PREFIX + to_stored_name(ledgers.tool_start(call.ref).name): call for call in calls_with_before
-    }
+    candidates = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
+    call_by_ledger = {LEDGER_PREFIX + to_stored_name(ledgers.tool_start(call.ref).name): call for call in candidates}
     if not call_by_ledger:
         return
     for decision in decisions:
         call = call_by_ledger.get(decision.call_id)
-        response = None
-        if call is not None:
-            response = parse_ledger_response(decision)
+        response = None if call is None else parse_ledger_response(decision)
         if call is None or response is None or response.body is None:
             continue
         try:

@@ -180,9 +180,7 @@ def fenced(
             _warn_default_settle(name or getattr(target, "name", None) or getattr(target, "__name__", ""))
         return fenced_tool
 
-    if function is None:
-        return decorate
-    return decorate(function)
+    return decorate if function is None else decorate(function)
 
 
 def _warn_default_settle(tool: object) -> None:
@@ -199,9 +197,7 @@ def _validate_retry_safety(idempotent: object, no_effect: tuple[object, ...]) ->
     if not isinstance(idempotent, bool):
         raise UsageError(f"idempotent is {idempotent!r:.40}: write idempotent=True or idempotent=False")
     for error in no_effect:
-        if isinstance(error, type) and any(
-            issubclass(ambiguous, error) for ambiguous in (TimeoutError, ConnectionResetError)
-        ):
+        if isinstance(error, type) and (issubclass(TimeoutError, error) or issubclass(ConnectionResetError, error)):
             raise UsageError(
                 f"no_effect={error.__name__} includes a timeout or a broken connection, after which the effect may be "
                 "there: name only the backend's refusals, or write no_effect=is_refusal"
@@ -255,14 +251,10 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         except ValueError:  # some functions in C have no signature
             continue
         except TypeError as error:
-            argument_by_option = {
-                "undo": "an epochfence.agents.Undo",
-                "lookup": "an epochfence.agents.Undo",
-                "refused": "the answer",
-            }
-            expected = argument_by_option.get(option, "a dict of the tool's arguments")
+            expected = "the answer" if option == "refused" else "a dict of the tool's arguments"
             fix = ""
             if option in ("undo", "lookup"):
+                expected = "an epochfence.agents.Undo"
                 fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"
             raise UsageError(f"{option} is called with one argument, {expected}: {error}{fix}") from None
 

@@ -81,8 +81,7 @@ class RuntimeBridge:
 
 
 def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    unavailable = FenceAwayError(
-        f"{operation}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}"
-    )
+    reason = "the fence is closed" if isinstance(error, ConnectionClosedError) else error
+    unavailable = FenceAwayError(f"{operation}: {reason}")
     call_sites.record_fatal_error(unavailable)
     return unavailable

@@ -102,12 +102,8 @@ class FenceMiddleware(Middleware):
         parent = _CURRENT_CALL.get()
         if parent is not None and parent.request_handle is not request_handle:
             parent = None
-        if (
-            parent is None
-            and fastmcp_context is not None
-            and request_context is not None
-            and request.has_idempotency_key
-        ):
+        is_client_request = parent is None and request_context is not None
+        if is_client_request and request.has_idempotency_key and fastmcp_context is not None:
             await self._reject_keyless_task(params.name, fastmcp_context)
         server = None if fastmcp_context is None else fastmcp_context.fastmcp
         if parent is not None:

@@ -37,7 +37,7 @@ from epochfence.agents.history.nested_effects import describe_nested_effects, ma
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
 from epochfence.agents.result_conversion import is_in_database_transaction
-from epochfence.agents.runtime_tools import build_runtime_tools
+from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
@@ -126,7 +126,7 @@ class Fence(LegacyRunMixin):
         self._agent_prefix = agent
         self._instance_by_tool = owners
         self._monitor = Monitor(core.runtime, agent)
-        self._runtime_tools = {name: build_runtime_tools(tool, agent)[0] for name, tool in tools.items()}
+        self._runtime_tools = {name: to_runtime_tool(tool, agent) for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
         self._needs_unclosed_check = False
         """Set by `start` unless used in a `with`. The first call then warns if the host may skip closing the fence."""
@@ -169,28 +169,20 @@ class Fence(LegacyRunMixin):
         limit_wait_at_exit(None)
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
-        runtime_tools = [
-            runtime_tool for tool in tools_by_name.values() for runtime_tool in build_runtime_tools(tool, agent_prefix)
-        ]
+        runtime_tools = [built for tool in tools_by_name.values() for built in build_runtime_tools(tool, agent_prefix)]
         async with AsyncExitStack() as stack:
             log_connection = await _open_connection(connection, stack)
             if isinstance(journal, str | os.PathLike):
                 journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
-            timeouts = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
-            runtime_options: dict[str, Any] = {
-                "name": name or "agent",
-                "agent": agent_prefix,
-                "on_attention": on_attention,
-                **timeouts,
-            }
-            runtime_context = Calls.open(log_connection, runtime_tools, journal=journal, **runtime_options)
+            options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
+            options |= {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
+            runtime_context = Calls.open(log_connection, runtime_tools, journal=journal, **options)
             # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
             # find this fence for their nested calls.
             registrations = stack.enter_context(ExitStack())
             runtime = await stack.enter_async_context(runtime_context)
-            fence = cls(
-                RuntimeBridge(runtime, OwnerLoop(), show_errors=show_errors), agent_prefix, tools_by_name, instances
-            )
+            bridge = RuntimeBridge(runtime, OwnerLoop(), show_errors=show_errors)
+            fence = cls(bridge, agent_prefix, tools_by_name, instances)
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
@@ -215,9 +207,8 @@ class Fence(LegacyRunMixin):
             loop = stack.enter_context(event_loop())
             fence_future: Future[Fence] = Future()
             stop_event = asyncio.Event()
-            fence_task = asyncio.run_coroutine_threadsafe(
-                _hold_open(cls.open(tools, **options), fence_future, stop_event), loop
-            )
+            fence_context = cls.open(tools, **options)
+            fence_task = asyncio.run_coroutine_threadsafe(_hold_open(fence_context, fence_future, stop_event), loop)
             stack.callback(fence_task.result)
             stack.callback(loop.call_soon_threadsafe, stop_event.set)
             fence = fence_future.result()
@@ -281,9 +272,8 @@ class Fence(LegacyRunMixin):
         if repeats not in ("same", "new"):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
         identity = CallIdentity(scope, str(step), tool_call_id)
-        return call_sites.enter_step(
-            self, identity, deduplicate=repeats == "same", undo_if_cancelled=on_cancel == "undo"
-        )
+        deduplicate = repeats == "same"
+        return call_sites.enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
     def transaction(self, name: str, *, timeout: float = 60, covers_reader: bool | None = None) -> TransactionBlock:
         """Return a `with` or `async with` block whose calls are undone, newest first, on error, timeout or crash.
@@ -333,9 +323,8 @@ class Fence(LegacyRunMixin):
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
         """
-        return await self._bridge.run(
-            self._prepare_rollback(conversation, after, bookmark, after_turn), "fence.rollback"
-        )
+        rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
+        return await self._bridge.run(rollback, "fence.rollback")
 
     def rollback_blocking(
         self,
@@ -346,21 +335,19 @@ class Fence(LegacyRunMixin):
         after_turn: TurnId | EllipsisType | None = ...,
     ) -> TakenBack:
         """Blocking version of `rollback`."""
-        return self._bridge.run_blocking(
-            self._prepare_rollback(conversation, after, bookmark, after_turn), "fence.rollback_blocking"
-        )
+        rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
+        return self._bridge.run_blocking(rollback, "fence.rollback_blocking")
 
     def _prepare_rollback(
         self, conversation: str, after: str | None, bookmark: str | None, after_turn: TurnId | EllipsisType | None
     ) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
         requester_ids = call_sites.list_enclosing_call_ids(self)
+        runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
-            return partial(
-                self._bridge.runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids
-            )
+            return partial(runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids)
         if after is not None or bookmark is not None:
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
-        return partial(self._bridge.runtime.rollback_after_turn, conversation, after_turn, requester_ids)
+        return partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids)
 
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """Fetch a conversation's unexpired calls, oldest first."""
@@ -386,9 +373,7 @@ class Fence(LegacyRunMixin):
             alias_matches = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
             return self.tools.get(given) or next(alias_matches, None)
         tool = find_fenced_tool(given)
-        if tool is not None and self.has(tool):
-            return tool
-        return None
+        return tool if tool is not None and self.has(tool) else None
 
     def in_log(self, tool: str) -> str:
         """Return a tool's name as stored in the log, such as "shop/book" for the agent "shop"."""
@@ -411,11 +396,10 @@ class Fence(LegacyRunMixin):
         try:
             with call_sites.enter_site(site):
                 result = await handler()
-        except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
+        except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-        rollback_errors = [
-            await fenced_call.roll_back() for fenced_call in find_undelivered_calls(site.model_calls[-1], result, error)
-        ]
+        undelivered = find_undelivered_calls(site.model_calls[-1], result, error)
+        rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
         try:
             return get_result_or_raise(site.model_calls[-1], result, error, rollback_errors)
         except NotDone as not_done:
@@ -434,12 +418,10 @@ class Fence(LegacyRunMixin):
         try:
             with call_sites.enter_site(site):
                 result = handler()
-        except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
+        except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-        rollback_errors = [
-            fenced_call.roll_back_blocking()
-            for fenced_call in find_undelivered_calls(site.model_calls[-1], result, error)
-        ]
+        undelivered = find_undelivered_calls(site.model_calls[-1], result, error)
+        rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
         try:
             return get_result_or_raise(site.model_calls[-1], result, error, rollback_errors)
         except NotDone as not_done:
@@ -479,23 +461,17 @@ class Fence(LegacyRunMixin):
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
         """Blocking version of `missed`."""
-        return self._bridge.run_blocking(
-            self._prepare_missed_query(conversation, bookmark, is_known), "fence.missed_blocking"
-        )
+        query = self._prepare_missed_query(conversation, bookmark, is_known)
+        return self._bridge.run_blocking(query, "fence.missed_blocking")
 
     def _prepare_missed_query(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
-        return partial(
-            self._create_missed_reader().read_for_application,
-            conversation,
-            bookmark,
-            is_known,
-            self._bridge.step_outcomes,
-        )
+        reader = self._create_missed_reader()
+        return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 
     def _create_missed_reader(self) -> missed_calls.MissedCallsReader:
-        return missed_calls.MissedCallsReader(
-            self._bridge.runtime, self._index_tools_by_log_name(), call_sites.get_current_site(), self._agent_prefix
-        )
+        tools = self._index_tools_by_log_name()
+        site = call_sites.get_current_site()
+        return missed_calls.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 
@@ -525,16 +501,11 @@ class Fence(LegacyRunMixin):
             self._needs_unclosed_check = False
             host_warnings.warn_if_never_closed(tool)
         instance = arguments.pop("self", UNSET)
-        registered_instance = self._instance_by_tool.get(tool.name, UNSET)
+        registered = self._instance_by_tool.get(tool.name, UNSET)
         with call_sites.enter_fallback_site(self):
+            runtime_tool = self._runtime_tools[tool.name]
             return FencedCall(
-                self,
-                self._bridge,
-                tool,
-                self._runtime_tools[tool.name],
-                arguments,
-                instance=instance,
-                registered_instance=registered_instance,
+                self, self._bridge, tool, runtime_tool, arguments, instance=instance, registered_instance=registered
             )
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -546,6 +517,7 @@ class Fence(LegacyRunMixin):
             return call.results.get_result(await call.run(call.invocation.build_body(args, named)))
         except NotDone as error:
             not_done = error
+        # Raised outside the `except`, so that NotDone does not become the context of the tool's own exception.
         raise call.results.to_caller_error(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -620,9 +592,8 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
     for candidate in tools:
         tool = find_fenced_tool(candidate)
         if tool is None:
-            raise UsageError(
-                f"{getattr(candidate, '__name__', candidate)!r:.60} is not fenced: put @fenced(undo=…) above it"
-            )
+            label = getattr(candidate, "__name__", candidate)
+            raise UsageError(f"{label!r:.60} is not fenced: put @fenced(undo=…) above it")
         if by_name.setdefault(tool.name, tool) is not tool:
             raise UsageError(f"two tools are called {tool.name}: give one another name with @fenced(name=…)")
         for name in (tool.name, *tool.was):

@@ -132,6 +132,7 @@ def _is_refusal(result: Any, declaration: FencedTool) -> bool:
 
 def _raise_unless_refused(error_result: Any, declaration: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
+    # A refusal is returned as it is. `ToolInvocation` applies `refused` again, and logs it as a definite failure.
     if not _is_refusal(error_result, declaration):
         raise ToolReportedError(_read_error_text(error_result))
 
@@ -184,9 +185,7 @@ def _fence_function(function: Callable[..., Any], name: str, options: WrapOption
     return options.fence(renamed)
 
 
-def _make_fenced_stub(
-    name: str, options: WrapOptions, return_type: type | None = None
-) -> Callable[..., Awaitable[Any]]:
+def _make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
 
     async def stub(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
         with _detect_refusals(options):
@@ -195,8 +194,8 @@ def _make_fenced_stub(
     stub.__name__ = name
     # `ToolParameters.digest` hashes this into the log. With another value, an upgrade would look like a changed tool.
     stub.__qualname__ = "_fenced_request.<locals>.request"
-    if return_type is not None:
-        stub.__annotations__["return"] = return_type
+    if returns is not None:
+        stub.__annotations__["return"] = returns
     return options.fence(stub)
 
 
@@ -267,9 +266,7 @@ def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
     holder, attribute = find_invoker(clone)
     invoke = getattr(holder, attribute)
     stub = _make_fenced_stub(tool.name, options)
-    server = None
-    if tool._mcp_server_ref is not None:
-        server = tool._mcp_server_ref()
+    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
     if server is not None:
         _reject_client_retries(server, tool.name, options)
         _watch_errors(server)
@@ -303,9 +300,7 @@ class _ErrorWatcher:
 
     def __call__(self, result: Any) -> Any:
         _IS_MCP_ERROR.set(bool(result.is_error))
-        if self.wrapped is None:
-            return None
-        return self.wrapped(result)
+        return None if self.wrapped is None else self.wrapped(result)
 
 
 def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None:
@@ -385,9 +380,7 @@ def route_adk_tool(stub: Callable[..., Awaitable[Any]], tool: Any) -> Any:
 
     async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
         result = await call_fenced_stub(stub, args, partial(send, tool_context))
-        if isinstance(result, AdkInterrupt):
-            return result.result
-        return result
+        return result.result if isinstance(result, AdkInterrupt) else result
 
     clone.run_async = run_async
     clone.__fenced__ = declaration

@@ -135,9 +135,8 @@ class FencePlugin(BasePlugin):
         """
         context = callback_context
         llm_request.contents = _prepare_agent_contents(llm_request.contents, context.session)
-        history = _build_history(
-            context.session, _drop_rewound(context.session.events), context, llm_request.tools_dict
-        )
+        events = _drop_rewound(context.session.events)
+        history = _build_history(context.session, events, context, llm_request.tools_dict)
         additions = await restoring.restored(self._fence, history, self._restore)
         if self._restore == "nothing":
             return
@@ -146,9 +145,8 @@ class FencePlugin(BasePlugin):
         bridge = _build_text_content("model", history_rules.BRIDGE)
         added = []
         notice = _build_text_content("model", additions.note)
-        wrap = partial(
-            _wrap_content, notices={additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
-        )
+        notices = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
+        wrap = partial(_wrap_content, notices=notices)
         if history_rules.needs_bridge(map(wrap, llm_request.contents)):
             added.append(bridge)
         if additions.note:
@@ -160,9 +158,8 @@ class FencePlugin(BasePlugin):
         current_turn_calls = [call for call in additions.calls if not call.is_earlier]
         await _notify_other_agents(current_turn_calls, context)
 
-        arranged = history_rules.arrange_messages(
-            map(wrap, [*llm_request.contents, *added]), wrap(bridge), _build_text_content
-        )
+        messages = map(wrap, [*llm_request.contents, *added])
+        arranged = history_rules.arrange_messages(messages, wrap(bridge), _build_text_content)
         llm_request.contents = [_unwrap_message(message) for message in arranged]
         # Skip sub-agents: an AgentTool copies its state to the parent session.
         if current_model_call() is None:
@@ -175,10 +172,8 @@ class FencePlugin(BasePlugin):
         message_events = [event for event in events if event.content or event.error_code]
         if self._restore == "nothing" or not message_events or message_events[-1].error_code:
             return
-        if (
-            _classify_event(message_events[-1]) in (MessageKind.MODEL, MessageKind.ANSWER)
-            and message_events[-1].is_final_response()
-        ):
+        last_event = message_events[-1]
+        if _classify_event(last_event) in (MessageKind.MODEL, MessageKind.ANSWER) and last_event.is_final_response():
             history = replace(_build_history(session, events), turn=_find_turn(events, invocation_context))
             await restoring.end_turn(self._fence, history, history.bookmark)
 
@@ -219,9 +214,8 @@ async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str,
 
     Raises UsageError, without changing anything, if the end of the remaining events cannot be located in the log.
     """
-    load_session = partial(
-        runner.session_service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id
-    )
+    service = runner.session_service
+    load_session = partial(service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id)
     if (session := await load_session()) is not None:
         invocations = [event.invocation_id for event in session.events]
         if before_invocation_id in invocations:  # otherwise ADK raises its own error
@@ -250,9 +244,8 @@ def _build_rewind_history(session: Session, events: list[Event]) -> History:
 
 def conversation_of(session: Session) -> str:
     """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
-    return "/".join(
-        part.replace("%", "%25").replace("/", "%2F") for part in (session.app_name, session.user_id, session.id)
-    )
+    parts = (session.app_name, session.user_id, session.id)
+    return "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
 
 
 async def _unwrap_superseded(hook: Callable[..., Awaitable[Any]], **arguments: Any) -> Any:
@@ -304,10 +297,8 @@ def _build_identity(context: Context, name_and_args: tuple[str, dict[str, Any]])
     tool_call_id = context.function_call_id or "none"
     interrupt_count = 0
     for event in reversed(context.session.events):
-        interrupt_count += tool_call_id in {
-            **event.actions.requested_tool_confirmations,
-            **event.actions.requested_auth_configs,
-        }
+        if tool_call_id in {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}:
+            interrupt_count += 1
         if candidates := [(call.name, call.args) for call in event.get_function_calls() if call.id == tool_call_id]:
             ordinal = candidates.index(name_and_args) if name_and_args in candidates else 0
             return CallIdentity(conversation, f"{event.id} {interrupt_count}", tool_call_id, ordinal)
@@ -330,43 +321,36 @@ def _drop_rewound(events: Sequence[Event]) -> list[Event]:
 def _build_history(
     session: Session, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
 ) -> History:
-    bookmark_index = max(
-        (index for index, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None
-    )
-    accounted_for: list[Any] = _list_results(events[bookmark_index:])
+    bookmark_index = max((i for i, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
+    recent_events = events[bookmark_index:]
+    accounted_for: list[Any] = _list_results(recent_events)
     # Calls of agents running in parallel are not missing, even if they have no result yet.
     if context is not None:
-        parallel_events = [
-            item for item in events if item.invocation_id == context.invocation_id and item.branch != context.branch
-        ]
-        accounted_for += [call for event in parallel_events for call in event.get_function_calls()]
+        for event in events:
+            if event.invocation_id == context.invocation_id and event.branch != context.branch:
+                accounted_for += event.get_function_calls()
     visible_events = [event for event in events if _FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
     return History(
         conversation_of(session),
-        None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
-        [(item.id, item.name) for item in accounted_for],
-        [_get_text(part) for event in visible_events if event.content for part in event.content.parts or ()],
-        {call.id or "" for event in events for call in event.get_function_calls()},
-        tools,
+        bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
+        answered=[(item.id, item.name) for item in accounted_for],
+        said=[_get_text(part) for event in visible_events if event.content for part in event.content.parts or ()],
+        tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
+        tools=tools,
         keeps_ids=False,
         successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES_KEY, ())],
         turn=_find_turn(events, context),
-        answers_to=lambda tool_call_id: [
-            item.response for item in _list_results(events[bookmark_index:]) if item.id == tool_call_id
-        ],
+        answers_to=lambda call_id: [result.response for result in _list_results(recent_events) if result.id == call_id],
         inserts_earlier_calls=True,
-        begins_run=True,  # only a new run adds a message of the user
-        bypassed=_find_denied_calls(events, events[bookmark_index:]),
+        begins_run=True,  # only a new run adds a user message
+        bypassed=_find_denied_calls(events, recent_events),
         list_calls=partial(_list_calls, visible_events, context),
     )
 
 
 def _find_denied_calls(events: Sequence[Event], recent_events: Sequence[Event]) -> set[str]:
-    denied_ids = {
-        result.id
-        for result in _list_results(recent_events)
-        if result.name == _CONFIRMATION_TOOL and not _is_confirmed(result)
-    }
+    decisions = [result for result in _list_results(recent_events) if result.name == _CONFIRMATION_TOOL]
+    denied_ids = {decision.id for decision in decisions if not _is_confirmed(decision)}
     if not denied_ids:
         return set()
     confirmations = [call for event in events for call in event.get_function_calls() if call.id in denied_ids]
@@ -411,12 +395,8 @@ def _classify_event(event: Event) -> MessageKind:
 
 def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     """Return the tool results, excluding placeholders for aborted or interrupted calls."""
-    results = [
-        result
-        for event in events
-        if event.error_code != _ABORTED_ERROR_CODE
-        for result in event.get_function_responses()
-    ]
+    real_events = [event for event in events if event.error_code != _ABORTED_ERROR_CODE]
+    results = [result for event in real_events for result in event.get_function_responses()]
     return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
@@ -433,9 +413,8 @@ def _find_unanswered_calls(events: Sequence[Event], context: Context) -> list[As
             break
     else:
         return []
-    if not any(
-        other.author == "user" and other.content and not other.get_function_responses() for other in later_events
-    ):
+    user_events = [later for later in later_events if later.author == "user"]
+    if not any(later.content and not later.get_function_responses() for later in user_events):
         return []
     excluded_ids = {result.id for result in _list_results(later_events)} | set(event.long_running_tool_ids or ())
     calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
@@ -557,18 +536,15 @@ async def _run_output_hooks(call: MissedCall, tool: BaseTool, invocation: Any) -
     As in ADK, plugin hooks run first, and the first hook to return a value wins.
     """
     hook_kwargs = {"tool": tool, "tool_context": Context(invocation, function_call_id=call.tool_call_id)}
-    result = await invocation.plugin_manager.run_after_tool_callback(
-        tool_args=call.arguments, result=call.answer, **hook_kwargs
-    )
+    plugins = invocation.plugin_manager
+    result = await plugins.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **hook_kwargs)
     for callback in invocation.agent.canonical_after_tool_callbacks:
         if result is not None:
             break
         result = callback(args=call.arguments, tool_response=call.answer, **hook_kwargs)
         if isawaitable(result):
             result = await result
-    if result is None:
-        return call.answer
-    return result
+    return call.answer if result is None else result
 
 
 def _build_call_contents(call: MissedCall, result: Any) -> list[Content]:

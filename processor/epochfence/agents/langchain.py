@@ -212,9 +212,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         `before_model` is not used, because a run that resumes at the model node skips it.
         """
         tools = _index_tools(request)
-        node_run = self._create_node_run(
-            add_invalid_call_results(request.state, request.messages), ensure_config(), tools
-        )
+        state = add_invalid_call_results(request.state, request.messages)
+        node_run = self._create_node_run(state, ensure_config(), tools)
         if node_run is None:
             return ExtendedModelResponse(await handler(request))
         with _bubble_up_fatal_errors():
@@ -227,11 +226,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if not (_is_bad_request(error) and node_run.fall_back_to_notice()):
                 raise
             response = await handler(request.override(messages=node_run.build_model_input(request.messages)))
-        if _is_final(response.result):
-            with _bubble_up_fatal_errors():
-                await restoring.end_turn(
-                    self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text(response.result)
-                )
+        await self._end_turn_if_final(node_run, response.result)
         return _extend_response(response, node_run, request.state)
 
     def wrap_model_call(
@@ -239,9 +234,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     ) -> ExtendedModelResponse[Any]:
         """Sync version of `awrap_model_call`."""
         tools = _index_tools(request)
-        node_run = self._create_node_run(
-            add_invalid_call_results(request.state, request.messages), ensure_config(), tools
-        )
+        state = add_invalid_call_results(request.state, request.messages)
+        node_run = self._create_node_run(state, ensure_config(), tools)
         if node_run is None:
             return ExtendedModelResponse(handler(request))
         with _bubble_up_fatal_errors():
@@ -254,11 +248,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if not (_is_bad_request(error) and node_run.fall_back_to_notice()):
                 raise
             response = handler(request.override(messages=node_run.build_model_input(request.messages)))
-        if _is_final(response.result):
-            with _bubble_up_fatal_errors():
-                restoring.end_turn_blocking(
-                    self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text(response.result)
-                )
+        self._end_turn_if_final_blocking(node_run, response.result)
         return _extend_response(response, node_run, request.state)
 
     def model_node(
@@ -284,11 +274,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if replay_message := node_run.start_replay():
                 return {"messages": [replay_message]}
             reply = await model.ainvoke(node_run.build_model_input(get_messages(state)), config)
-            if _is_final([reply]):
-                with _bubble_up_fatal_errors():
-                    await restoring.end_turn(
-                        self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text([reply])
-                    )
+            await self._end_turn_if_final(node_run, [reply])
             return build_update(node_run, reply)
 
         def call_model_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
@@ -300,14 +286,20 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if replay_message := node_run.start_replay():
                 return {"messages": [replay_message]}
             reply = model.invoke(node_run.build_model_input(get_messages(state)), config)
-            if _is_final([reply]):
-                with _bubble_up_fatal_errors():
-                    restoring.end_turn_blocking(
-                        self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text([reply])
-                    )
+            self._end_turn_if_final_blocking(node_run, [reply])
             return build_update(node_run, reply)
 
         return _ModelNode(call_model_blocking, call_model, name="model")
+
+    async def _end_turn_if_final(self, node_run: ModelNodeRun, reply: list[Any]) -> None:
+        if (text := _find_final_text(reply)) is not None:
+            with _bubble_up_fatal_errors():
+                await restoring.end_turn(self._fence, node_run.history, node_run.additions.bookmark, reply=text)
+
+    def _end_turn_if_final_blocking(self, node_run: ModelNodeRun, reply: list[Any]) -> None:
+        if (text := _find_final_text(reply)) is not None:
+            with _bubble_up_fatal_errors():
+                restoring.end_turn_blocking(self._fence, node_run.history, node_run.additions.bookmark, reply=text)
 
     def _create_node_run(
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
@@ -525,9 +517,7 @@ def _to_retriable_error(cause: Exception, text: str) -> Exception | None:
     except TypeError:
         return None
     failure.args = (text,)
-    if getattr(failure, "message", None) != text:
-        return None
-    return failure
+    return failure if getattr(failure, "message", None) == text else None
 
 
 @lru_cache(maxsize=256)
@@ -594,9 +584,7 @@ def _split_content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, An
         content, artifact = content
     if isinstance(content, Command):
         updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
-        content = next(
-            (message for message in convert_to_messages(updated) if isinstance(message, ToolMessage)), "done"
-        )
+        content = next((item for item in convert_to_messages(updated) if isinstance(item, ToolMessage)), "done")
     if isinstance(content, ToolMessage):
         content = content.content
     return content, artifact
@@ -609,14 +597,13 @@ def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:
     return {tool.name: tool for tool in request.tools if not isinstance(tool, dict)}
 
 
-def _is_final(reply: list[Any]) -> bool:
-    """Check only the last message, because a structured response is a tool call followed by its result."""
-    return not any(getattr(message, "tool_calls", ()) for message in reply[-1:])
-
-
-def _get_final_text(reply: list[Any]) -> str:
-    """Empty if the reply ends with a structured response."""
-    return "".join(message.text for message in reply[-1:] if isinstance(message, AIMessage))
+def _find_final_text(reply: list[Any]) -> str | None:
+    """Return the text of a final reply ("" for a structured response), or None if the reply calls a tool."""
+    # Only the last message counts, because a structured response is a tool call followed by its result.
+    last_message = reply[-1] if reply else None
+    if getattr(last_message, "tool_calls", ()):
+        return None
+    return str(last_message.text) if isinstance(last_message, AIMessage) else ""
 
 
 def _find_return_direct_tools(tools: Mapping[str, Any]) -> set[str]:

@@ -55,7 +55,7 @@ def _render_as_text(name: str, result: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
-_UNTYPED_CODEC = ValueCodec(_render_as_text, "")
+_UNTYPED_CODEC = ValueCodec(_render_as_text, "")  # no parameter is named "", so the codec finds no annotation
 
 
 class _ReplyContext(NamedTuple):
@@ -157,14 +157,13 @@ class ToolLoop:
         messages = self._format.wrap_all(self._messages)
         tool_by_id: dict[str, str] = {}
         # Fallback for tool names, in case the provider stores the calls server-side.
-        executed_tool_by_id = dict(self._returned_results.keys())
+        executed_tool_by_id = dict(self._returned_results.keys())  # the keys are (tool_call_id, tool name) pairs
         result_counts: Counter[tuple[str, str]] = Counter()
         for message in messages:
             tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
             if message.answers is not None and not rules.is_placeholder_result(get_text(message.item)):
-                result_counts[
-                    message.answers, tool_by_id.get(message.answers) or executed_tool_by_id.get(message.answers, "")
-                ] += 1
+                name = tool_by_id.get(message.answers) or executed_tool_by_id.get(message.answers, "")
+                result_counts[message.answers, name] += 1
         if self._has_restored and not for_rewind:
             # Count only results from `call`. The application may have inserted its own after a timeout.
             result_counts &= self._returned_results
@@ -233,7 +232,7 @@ class ToolLoop:
             return str(call.error)
         try:
             return self._render(call.name, call.answer)
-        except Exception as error:  # noqa: BLE001 - `render` is the program's
+        except Exception as error:  # noqa: BLE001 - `render` is application code
             restoring.warn_hook_failed(call, error)
             return additions.left_out(call)
 
@@ -315,18 +314,18 @@ class ToolLoop:
 
     def _has_only_new_results(self, snapshot: list[Any]) -> bool:
         added = self._format.wrap_all(self._messages[len(snapshot) :])
-        return self._messages[: len(snapshot)] == snapshot and all(
-            message.kind is MessageKind.ANSWER for message in added
-        )
+        is_unchanged = self._messages[: len(snapshot)] == snapshot
+        return is_unchanged and all(message.kind is MessageKind.ANSWER for message in added)
 
     def _build_position_key(self, messages: list[Message[Any]], turn: Turn | None) -> str:
         """Identify the latest reply by its turn and sequence number, because some servers send constant ids."""
         kinds = [message.kind for message in messages]
         if self._turn_ids is not None:
             last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
-            return f"{hash_turn_id(self._conversation, self._turn_ids.turn)} {kinds[last_user_index:].count(MessageKind.MODEL)}"
-        texts = turn and turn.texts()
-        key = texts and texts.trim_to_base().with_salt(self._conversation).request.key
+            turn_hash = hash_turn_id(self._conversation, self._turn_ids.turn)
+            return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
+        texts = None if turn is None else turn.texts()
+        key = None if texts is None else texts.trim_to_base().with_salt(self._conversation).request.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------

@@ -98,19 +98,17 @@ class FencedTools(Extension):
         """Install the fence on a `mcp.server.fastmcp.FastMCP` from mcp 1.x, which does not support extensions."""
         if not IS_VERSION_1:
             raise UsageError("with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)])")
-        lowlevel_server = server._mcp_server
-        handler = lowlevel_server.request_handlers[types.CallToolRequest]
+        lowlevel = server._mcp_server
+        handler = lowlevel.request_handlers[types.CallToolRequest]
         result_class: Any = types.ServerResult
 
         async def handle(request: types.CallToolRequest) -> Any:
             async def call_next(context: Any) -> Any:
                 return (await handler(request)).root
 
-            return result_class(
-                await self.intercept_tool_call(request.params, lowlevel_server.request_context, call_next)
-            )
+            return result_class(await self.intercept_tool_call(request.params, lowlevel.request_context, call_next))
 
-        lowlevel_server.request_handlers[types.CallToolRequest] = handle
+        lowlevel.request_handlers[types.CallToolRequest] = handle
 
 
 class AsksClientError(Exception):
@@ -139,9 +137,8 @@ class McpToolRequest:
         self.identity = CallIdentity(scope, key or self._get_or_create_id(request_handle), fence.in_log(name))
         self.conversation = conversation
         if conversation is not None and access_token is not None:
-            self.conversation = conversation_of(
-                conversation, client_id=access_token.client_id, subject=get_subject(access_token)
-            )
+            subject = get_subject(access_token)
+            self.conversation = conversation_of(conversation, client_id=access_token.client_id, subject=subject)
 
     def _get_or_create_id(self, request_handle: Any) -> str:
         """Return a generated request id that stays the same across server-side retries."""
@@ -182,16 +179,14 @@ class McpToolRequest:
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""
-        interrupt_types = (AsksClientError, InputRequiredResult)
-        undo_if_cancelled = not self.has_idempotency_key
         with _convert_to_protocol_errors(), _apply_server_masking([]):
             return await self._fence.run(
                 tool,
                 arguments,
                 execute,
                 identity=lambda: self.identity,
-                asks=interrupt_types,
-                undo_if_cancelled=undo_if_cancelled,
+                asks=(AsksClientError, InputRequiredResult),
+                undo_if_cancelled=not self.has_idempotency_key,
             )
 
     async def fetch_notices(self) -> list[TextContent]:
@@ -239,9 +234,7 @@ def _apply_server_masking(error_texts: list[str]) -> Iterator[None]:
 
 def _get_meta_string(meta: Mapping[str, Any] | None, field: str) -> str | None:
     value = (meta or {}).get(field)
-    if isinstance(value, str) and value:
-        return value
-    return None
+    return value if isinstance(value, str) and value else None
 
 
 def _rebuild_result(result: Any) -> Any:

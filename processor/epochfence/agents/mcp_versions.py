@@ -20,9 +20,8 @@ def require_version(package: str, installed: str, *, minimum: tuple[int, int]) -
     """Raise ImportError if `package` is too old, suggesting the extra of the same name."""
     if tuple(map(int, re.findall(r"\d+", installed))) < minimum:
         problem = f"{package} {installed} is too old for the fence"
-        raise ImportError(
-            f"{problem}: this needs the extra `{package}`: {format_install_command(package)}", name=package
-        )
+        command = format_install_command(package)
+        raise ImportError(f"{problem}: this needs the extra `{package}`: {command}", name=package)
 
 
 _MCP_VERSION = version("mcp")

@@ -74,9 +74,7 @@ _WRAPPED_MARKER = "_is_in_a_fence"
 ConversationGetter = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
-_CURRENT_RESTORER: ContextVar[openai_agents_items.RequestRestorer | None] = ContextVar(
-    "epochfence_request", default=None
-)
+_CURRENT_RESTORER = ContextVar[openai_agents_items.RequestRestorer | None]("epochfence_request", default=None)
 """The restorer of the latest model request, for the tools and hooks that handle the reply."""
 
 _PropagatingError: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
@@ -131,9 +129,8 @@ def fenced_tool(
         raise UsageError(f"a fenced tool takes no {name}: {_UNSUPPORTED_OPTIONS[name]}")
     tool = fence.tool_of(function)
     if tool is None:
-        raise UsageError(
-            f"{getattr(function, '__name__', function)!r:.60} is not a tool of this fence: Fence.open([…])"
-        )
+        label = getattr(function, "__name__", function)
+        raise UsageError(f"{label!r:.60} is not a tool of this fence: Fence.open([…])")
     sdk_tool = function_tool(function, failure_error_function=None, **options)
     _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
     return sdk_tool
@@ -222,16 +219,13 @@ def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None)
 
     The SDK provides no response id here, so one is derived from the run's input, its request count and the call.
     """
-    group_id = None
-    if context.run_config is not None:
-        group_id = context.run_config.group_id
+    group_id = None if context.run_config is None else context.run_config.group_id
     conversation: str | None
     conversation = scope(context) if scope else group_id or getattr(get_current_trace(), "group_id", None)
     if not conversation:
         raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
-    digest_input = json.dumps(
-        [context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr
-    )
+    digest_fields = [context.turn_input, context.tool_name, context.tool_arguments]
+    digest_input = json.dumps(digest_fields, sort_keys=True, default=repr)
     if turn_ids := _find_turn_ids(context):
         digest_input += json.dumps(turn_ids.turn)
     response_key = f"{hashlib.sha256(digest_input.encode()).hexdigest()} {context.usage.requests}"
@@ -302,9 +296,8 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
-    full_history = openai_agents_items.insert_additions(
-        items, await openai_agents_items.load_additions(fence, conversation)
-    )
+    additions = await openai_agents_items.load_additions(fence, conversation)
+    full_history = openai_agents_items.insert_additions(items, additions)
     return await restoring.rollback_to(fence, openai_agents_items.build_rewind_history(conversation, full_history))
 
 
@@ -329,9 +322,7 @@ class _RestoringFilter:
         if self.user_filter is None:
             return model_data
         result = self.user_filter(replace(data, model_data=model_data))
-        if isawaitable(result):
-            return await result
-        return result
+        return await result if isawaitable(result) else result
 
     async def _restore_input(self, data: CallModelData[Any]) -> list[Any]:
         restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.turn_ids)
@@ -385,9 +376,5 @@ def _find_fence(context: ToolContext[Any]) -> Fence | None:
 
 
 def _find_restoring_filter(context: ToolContext[Any]) -> _RestoringFilter | None:
-    input_filter = None
-    if context.run_config is not None:
-        input_filter = context.run_config.call_model_input_filter
-    if not isinstance(input_filter, _RestoringFilter):
-        return None
-    return input_filter
+    input_filter = None if context.run_config is None else context.run_config.call_model_input_filter
+    return input_filter if isinstance(input_filter, _RestoringFilter) else None

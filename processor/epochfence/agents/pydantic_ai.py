@@ -144,9 +144,7 @@ class FenceCapability(AbstractCapability[Any]):
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
         calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
-        return any(
-            history_rules.is_same_call(model_call, logged) for model_call in unanswered for logged in calls_in_effect
-        )
+        return any(history_rules.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
@@ -154,7 +152,7 @@ class FenceCapability(AbstractCapability[Any]):
         """Run a tool call through the fence, unless a recorded result is being replayed."""
         if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
-        tool = self._fence.tool_of(_get_function_or_name(ctx, call.tool_name))
+        tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
         identity = partial(_build_identity, ctx, call)
         legacy_identities = partial(_list_legacy_identities, ctx, call)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
@@ -200,9 +198,8 @@ class FenceCapability(AbstractCapability[Any]):
         after_prompt: list[ModelMessage] = []
         for call in additions.calls:
             messages = before_prompt if call.is_earlier else after_prompt
-            messages += _build_call_messages(
-                call, await self._restore_result(call, additions, ctx), ctx, last_message.instructions
-            )
+            result = await self._restore_result(call, additions, ctx)
+            messages += _build_call_messages(call, result, ctx, last_message.instructions)
         if before_prompt:
             _insert_before_prompt(before_prompt, ctx, request_context)
         if additions.note:
@@ -214,9 +211,7 @@ class FenceCapability(AbstractCapability[Any]):
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.
-        has_restored = any(
-            message.run_id == ctx.run_id and _RESTORED_KEY in (message.metadata or {}) for message in ctx.messages
-        )
+        has_restored = any(message.run_id == ctx.run_id and _is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
         _set_metadata(_NOTICE_KEY, additions.note, response)
         _set_metadata(_FILLED_RESULTS_KEY, filled_results, response)
@@ -309,13 +304,10 @@ async def rollback_to(
 
     Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.
     """
-    conversation = conversation_id or next(
-        (message.conversation_id for message in reversed(messages) if message.conversation_id), None
-    )
-    bookmark_index = max(
-        (index for index, message in enumerate(messages) if (message.metadata or {}).get(BOOKMARK)), default=0
-    )
-    recent_messages = [wrapped for message in messages[bookmark_index:] for wrapped in _wrap_message(message)]
+    stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
+    conversation = conversation_id or next(stored_ids, None)
+    bookmark_index, _ = _find_last_bookmark(messages)
+    recent_messages = [wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in _wrap_message(message)]
     return await restoring.rollback_to(fence, replace(_build_history(conversation, messages), messages=recent_messages))
 
 
@@ -327,10 +319,6 @@ def _rebuild_result(result: Any) -> Any:
 
 
 # ---- identity -------------------------------------------------------------------------------------------------------
-
-
-def _get_function_or_name(ctx: RunContext[Any], name: str) -> object:
-    return _find_tool_function(ctx, name) or name
 
 
 def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
@@ -357,12 +345,11 @@ def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
     """
     index, response, ordinal = _locate_call(ctx, call)
     step = _build_timestamp_key(response)
-    if not _has_run_id(response):
+    if response.run_id is None:
         preceding = ctx.messages[:index]
         prompts = [part for message in preceding for part in message.parts if isinstance(part, UserPromptPart)]
-        prompt_digest = hashlib.sha256(
-            json.dumps([_get_prompt_text(part) for part in prompts[-1:]]).encode()
-        ).hexdigest()[:32]
+        prompt_json = json.dumps([_get_prompt_text(part) for part in prompts[-1:]])
+        prompt_digest = hashlib.sha256(prompt_json.encode()).hexdigest()[:32]
         step = f"response {sum(isinstance(message, ModelResponse) for message in preceding)} {prompt_digest}"
     return CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
 
@@ -371,13 +358,7 @@ def _list_legacy_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[Ca
     """Version 0.2.0 identified every response by its timestamp."""
     _, response, ordinal = _locate_call(ctx, call)
     identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
-    if _has_run_id(response):
-        return []
-    return [identity]
-
-
-def _has_run_id(response: ModelResponse) -> bool:
-    return response.run_id is not None
+    return [identity] if response.run_id is None else []
 
 
 def _build_timestamp_key(response: ModelResponse) -> str:
@@ -403,26 +384,19 @@ def _build_history(
     tools: Collection[str] | None = None,
     ids: TurnIds | None = None,
 ) -> History:
-    bookmarks = [
-        (index, mark) for index, message in enumerate(messages) if (mark := (message.metadata or {}).get(BOOKMARK))
-    ]
-    index, bookmark = bookmarks[-1] if bookmarks else (-1, None)
-    parts = [part for message in messages[index + 1 :] for part in message.parts]
-    answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_result(part)]
-    texts = [text for message in messages for part in message.parts for text in _list_texts(part)]
+    bookmark_index, bookmark = _find_last_bookmark(messages)
+    parts = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
-    used_ids = {call.tool_call_id for call in calls}
-    successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES_KEY, ())]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
         conversation,
         bookmark,
-        answered,
-        texts,
-        used_ids,
-        tools,
-        _find_unanswered_calls(messages),
-        successes=successes,
+        answered=[(part.tool_call_id, part.tool_name or "") for part in parts if _is_result(part)],
+        said=[text for message in messages for part in message.parts for text in _list_texts(part)],
+        tool_call_ids={call.tool_call_id for call in calls},
+        tools=tools,
+        unanswered=_find_unanswered_calls(messages),
+        successes=[call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES_KEY, ())],
         turn=_find_turn(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
         bypassed={part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "denied"},
@@ -451,7 +425,7 @@ def _list_results(messages: Sequence[ModelMessage], tool_call_id: str) -> list[A
 def _wrap_message(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
-        kind = MessageKind.RESTORED if _RESTORED_KEY in (message.metadata or {}) else MessageKind.MODEL
+        kind = MessageKind.RESTORED if _is_restored(message) else MessageKind.MODEL
         calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
         return [Message(kind, message, calls)]
     parts: list[Message[Any]] = []
@@ -463,6 +437,18 @@ def _wrap_message(message: ModelMessage) -> list[Message[Any]]:
         else:
             parts.append(Message(MessageKind.OTHER, part))
     return parts
+
+
+def _is_restored(message: ModelMessage) -> bool:
+    return _RESTORED_KEY in (message.metadata or {})
+
+
+def _find_last_bookmark(messages: Sequence[ModelMessage]) -> tuple[int, str | None]:
+    """Return (message index, bookmark), or (-1, None) if no message has one."""
+    for index in reversed(range(len(messages))):
+        if bookmark := (messages[index].metadata or {}).get(BOOKMARK):
+            return index, bookmark
+    return -1, None
 
 
 def _is_final(response: ModelResponse, request_context: ModelRequestContext) -> bool:
@@ -479,13 +465,11 @@ def _is_placeholder(part: Any) -> bool:
     return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
 
 
-def _replace_message(
-    index: int, new: ModelMessage, messages: list[ModelMessage], request_context: ModelRequestContext
-) -> None:
+def _replace_message(index: int, new: ModelMessage, messages: list[ModelMessage], request: ModelRequestContext) -> None:
     """Replace `messages[index]` in both the run's history and the outgoing request."""
     old = messages[index]
     messages[index] = new
-    request_context.messages = [new if message is old else message for message in request_context.messages]
+    request.messages = [new if message is old else message for message in request.messages]
 
 
 def _set_metadata(name: str, value: object, message: ModelMessage) -> None:
@@ -504,9 +488,7 @@ def _list_texts(part: Any) -> list[str]:
 
 
 def _to_list(content: Any) -> list[Any]:
-    if isinstance(content, list | tuple):
-        return list(content)
-    return [content]
+    return list(content) if isinstance(content, list | tuple) else [content]
 
 
 def _get_prompt_text(part: UserPromptPart) -> str:
@@ -583,7 +565,7 @@ def _reapply_notices(messages: list[ModelMessage], request_context: ModelRequest
     request_index = None
     for index, message in enumerate(messages):
         if isinstance(message, ModelRequest):
-            if _RESTORED_KEY not in (message.metadata or {}):
+            if not _is_restored(message):
                 request_index = index
             continue
         notice = (message.metadata or {}).get(_NOTICE_KEY)
@@ -596,8 +578,8 @@ def _reapply_notices(messages: list[ModelMessage], request_context: ModelRequest
 def _add_notice(index: int, notice: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
     old = messages[index]
     assert isinstance(old, ModelRequest)
-    parts = [history_rules.Message[Any](_classify_part(part), part) for part in old.parts]
-    parts.append(history_rules.Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
+    parts = [Message[Any](_classify_part(part), part) for part in old.parts]
+    parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
     new = replace(old, parts=[_unwrap_part(part) for part in history_rules.arrange_messages(parts, parts[-1])])
     _replace_message(index, new, messages, request_context)
 
@@ -611,7 +593,7 @@ def _classify_part(part: Any) -> MessageKind:
     return MessageKind.OTHER
 
 
-def _unwrap_part(message: history_rules.Message[Any]) -> Any:
+def _unwrap_part(message: Message[Any]) -> Any:
     """Return the framework's part, with the message's notice appended to its content."""
     part = message.item
     notice = message.note
@@ -621,9 +603,7 @@ def _unwrap_part(message: history_rules.Message[Any]) -> Any:
         return replace(part, content=history_rules.append_notice(part.content, notice))
     if isinstance(part.content, dict):
         return replace(part, content={**part.content, _NOTICE_FIELD: notice})
-    if isinstance(part.content, list | tuple):
-        return replace(part, content=[*part.content, notice])
-    return replace(part, content=[part.content, notice])
+    return replace(part, content=[*_to_list(part.content), notice])
 
 
 # ---- restored calls -------------------------------------------------------------------------------------------------
@@ -647,17 +627,14 @@ def _build_call_messages(
     call: MissedCall, result: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
 ) -> list[ModelMessage]:
     run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    call_message = ModelResponse(
-        [ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], metadata={_RESTORED_KEY: True}, **run_fields
-    )
+    call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
+    call_message = ModelResponse([call_part], metadata={_RESTORED_KEY: True}, **run_fields)
     _store_successes([call], call_message)
     result_message = ModelRequest([result], instructions=instructions, metadata={_RESTORED_KEY: True}, **run_fields)
     return [call_message, result_message]
 
 
-def _insert_before_prompt(
-    calls: list[ModelMessage], ctx: RunContext[Any], request_context: ModelRequestContext
-) -> None:
+def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], request: ModelRequestContext) -> None:
     """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves."""
     old = ctx.messages[-1]
     assert isinstance(old, ModelRequest)
@@ -668,9 +645,9 @@ def _insert_before_prompt(
     new = [opening, *calls, closing, replace(old, parts=old.parts[index:])]
     ctx.messages[-1:] = new
     sent: list[ModelMessage] = []
-    for message in request_context.messages:
+    for message in request.messages:
         sent += new if message is old else [message]
-    request_context.messages = sent
+    request.messages = sent
 
 
 def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:

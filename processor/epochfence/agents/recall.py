@@ -46,14 +46,12 @@ def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]
     """
 
     async def recall(mark: str) -> str:
-        return await fence._bridge.run(
-            partial(_fetch_call_details, fence, current_conversation(), mark), RECALL_TOOL_NAME
-        )
+        fetch = partial(_fetch_call_details, fence, current_conversation(), mark)
+        return await fence._bridge.run(fetch, RECALL_TOOL_NAME)
 
     def recall_blocking(mark: str) -> str:
-        return fence._bridge.run_blocking(
-            partial(_fetch_call_details, fence, current_conversation(), mark), RECALL_TOOL_NAME
-        )
+        fetch = partial(_fetch_call_details, fence, current_conversation(), mark)
+        return fence._bridge.run_blocking(fetch, RECALL_TOOL_NAME)
 
     tool: Callable[[str], Any] = recall_blocking if blocking else recall
     tool.__name__ = tool.__qualname__ = RECALL_TOOL_NAME
@@ -68,6 +66,5 @@ async def _fetch_call_details(fence: Fence, conversation: str | None, mark: str)
     call = missed_calls.find_by_tag(await runtime.calls_of(conversation), mark)
     if call is None:
         return "This conversation has no call with this mark."
-    return missed_calls.format_recalled_call(
-        await attach_parent_undo(runtime.log, call), fence._index_tools_by_log_name()
-    )
+    call_with_undo = await attach_parent_undo(runtime.log, call)
+    return missed_calls.format_recalled_call(call_with_undo, fence._index_tools_by_log_name())

@@ -248,13 +248,11 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     Raises UsageError, without undoing anything, if the history's end cannot be located in the log.
     """
     conversation = _require_conversation(history)
-    missed = await fence._bridge.run(
-        partial(_fetch_later_calls, fence._create_missed_reader(), history), _OPERATION_NAME
-    )
+    query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
+    missed = await fence._bridge.run(query, _OPERATION_NAME)
     try:
-        return await fence.rollback(
-            conversation, after=_find_last_retained_call(await fence.calls_of(conversation), missed)
-        )
+        calls = await fence.calls_of(conversation)
+        return await fence.rollback(conversation, after=_find_last_retained_call(calls, missed))
     except UnknownConversationError:
         return _build_unknown_conversation_report(conversation)
 
@@ -262,13 +260,11 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
     """Blocking version of `rollback_to`."""
     conversation = _require_conversation(history)
-    missed = fence._bridge.run_blocking(
-        partial(_fetch_later_calls, fence._create_missed_reader(), history), _OPERATION_NAME
-    )
+    query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
+    missed = fence._bridge.run_blocking(query, _OPERATION_NAME)
     try:
-        return fence.rollback_blocking(
-            conversation, after=_find_last_retained_call(fence.calls_of_blocking(conversation), missed)
-        )
+        calls = fence.calls_of_blocking(conversation)
+        return fence.rollback_blocking(conversation, after=_find_last_retained_call(calls, missed))
     except UnknownConversationError:
         return _build_unknown_conversation_report(conversation)
 
@@ -281,12 +277,8 @@ async def check_rewind(fence: Fence, history: History) -> None:
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
     texts = None if history.turn is None else history.turn.texts()
-    retained = RetainedHistory(
-        None if texts is None else texts.with_salt(conversation),
-        _count_results(history),
-        history.messages,
-        history.has_all_calls,
-    )
+    salted_texts = None if texts is None else texts.with_salt(conversation)
+    retained = RetainedHistory(salted_texts, _count_results(history), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
@@ -357,7 +349,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
     used_ids = set(history.tool_call_ids) if has_updates else set()
     unanswered = list(history.unanswered)
     additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
-    sentences: list[tuple[str | None, str]] = []
+    sentences: list[tuple[str | None, str]] = []  # (tool_call_id in the history, text) per line of the notice
 
     def add_call(call: MissedCall, new_id: str | None, existing_id: str | None = None) -> None:
         """Restore the call as a tool call if possible, otherwise as a notice.
@@ -378,7 +370,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
     for call in missed.calls:
         if _is_already_reported(call.note, history_text) or (call.is_closed and _has_success(history, call)):
             continue
-        model_call = _find_matching_call(unanswered, call)
+        model_call = next((candidate for candidate in unanswered if _is_same_call(candidate, call)), None)
         if model_call is not None and restore == "calls" and _is_callable_by_model(history, call):
             unanswered.remove(model_call)
             additions.in_place.append(call)
@@ -390,20 +382,17 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         tool_call_id = _find_id_in_history(update, history)
         success_id = history_rules.make_success_id(update.call_id)
         is_restored = not used_ids.isdisjoint([success_id, history_rules.to_earlier_turn_id(success_id)])
-        if _is_already_reported(update.note, history_text) or not _needs_update(
-            update, history_text, has_call=tool_call_id is not None
-        ):
+        is_relevant = _needs_update(update, history_text, has_call=tool_call_id is not None)
+        if not is_relevant or _is_already_reported(update.note, history_text):
             continue
         if update.answered is None:
             sentences.append((tool_call_id, update.note))
         elif not is_restored and not _has_success(history, update.answered):
             add_call(update.answered, success_id, tool_call_id)
-    # Notices cite positions ("your last call of book"). Omit them for tools whose newly inserted calls would shift
-    # them.
+    # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
     shifted_tools = {call.name for call in additions.calls if call.is_earlier}
-    calls = (
-        [(call_id, tool) for call_id, tool in history.list_calls() if tool not in shifted_tools] if sentences else []
-    )
+    visible_calls = history.list_calls() if sentences else ()
+    calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
     lines = [history_rules.prefix_call_reference(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
     return _add_earlier_attempts(additions.with_lines(lines), missed.of_earlier_tries, history, restore)
 
@@ -445,10 +434,6 @@ def _can_insert_call(history: History, call: MissedCall) -> bool:
 
 def _is_callable_by_model(history: History, call: MissedCall) -> bool:
     return call.is_direct and (history.tools is None or call.name in history.tools)
-
-
-def _find_matching_call(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall | None:
-    return next((model_call for model_call in unanswered if _is_same_call(model_call, call)), None)
 
 
 def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:

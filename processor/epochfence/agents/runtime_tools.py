@@ -53,12 +53,12 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     return Tool(
         agent_prefix + tool.name,
-        None if tool.undo is None else undo,
-        tool.timeout_ms,
-        tool.settle_ms,
-        tool.max_timeout_ms,
-        None if tool.lookup is None else lookup,
-        tool.idempotent,
+        undo=None if tool.undo is None else undo,
+        timeout_ms=tool.timeout_ms,
+        settle_ms=tool.settle_ms,
+        max_timeout_ms=tool.max_timeout_ms,
+        lookup=None if tool.lookup is None else lookup,
+        idempotent=tool.idempotent,
         target=partial(fingerprint_target, tool),
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE_PAYLOAD,

@@ -80,6 +80,5 @@ def _format_call_list(calls: Sequence[ListedCall], requested_number: int) -> str
     truncation_hint = ""
     if len(lines) > _MAX_LISTED_CALLS:
         truncation_hint = f" (the newest {_MAX_LISTED_CALLS} of {len(lines)})"
-    return "\n".join(
-        [f"{heading}The calls of this conversation, oldest first{truncation_hint}:", *lines[-_MAX_LISTED_CALLS:]]
-    )
+    title = f"{heading}The calls of this conversation, oldest first{truncation_hint}:"
+    return "\n".join([title, *lines[-_MAX_LISTED_CALLS:]])

@@ -68,7 +68,9 @@ class Undo(HasUuid):
     @classmethod
     def of(cls, run: CompensationRun, tool: "FencedTool") -> "Undo":
         """Build an `Undo` from a compensation run."""
-        effect = Effect(run.call_id, run.arguments or b"", run.call_idempotency_key, run.evidence, None, {}, True, run)
+        arguments = run.arguments or b""
+        key = run.call_idempotency_key
+        effect = Effect(run.call_id, arguments, key, answer=run.evidence, before=None, labels={}, is_last=True, run=run)
         return tool.undo_of(effect)
 
 
@@ -210,30 +212,21 @@ class FencedTool:
 
     def is_defined_again_by(self, other: "FencedTool") -> bool:
         """Return whether `other` redefines this tool, e.g. after a script reran. Closures are always distinct."""
-        old_function = inspect.unwrap(self.function)
-        new_function = inspect.unwrap(other.function)
-        if (
-            self.name != other.name
-            or "<locals>" in old_function.__qualname__
-            or old_function.__qualname__ != new_function.__qualname__
-        ):
+        old = inspect.unwrap(self.function)
+        new = inspect.unwrap(other.function)
+        if self.name != other.name or "<locals>" in old.__qualname__ or old.__qualname__ != new.__qualname__:
             return False
-        if getattr(old_function, "__globals__", old_function) is getattr(new_function, "__globals__", new_function):
+        if getattr(old, "__globals__", old) is getattr(new, "__globals__", new):
             # Notebook cells share their globals but have different file names.
             return True
-        files = {
-            getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old_function, new_function)
-        }
+        files = {getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old, new)}
         return len(files) == 1
 
     def undo_of(self, effect: Effect) -> Undo:
         """Build the argument for `undo` and `lookup`. Raises PersonNeeded if the current code cannot read the call."""
         args = build_undo_arguments(self.parameters, StoredArguments.parse(effect.arguments))
-        assumed = [
-            name
-            for name, mismatch in args.mismatches.items()
-            if mismatch.consequence is MismatchConsequence.DEFAULT_ASSUMED
-        ]
+        mismatches = args.mismatches
+        assumed = [name for name in mismatches if mismatches[name].consequence is MismatchConsequence.DEFAULT_ASSUMED]
         if assumed:
             self.warn_once(
                 "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
@@ -261,9 +254,8 @@ class FencedTool:
         if not stored:
             return None
         try:
-            return self.form_of_before.deserialize_checked(
-                StoredValue(stored["value"], stored.get("shape"), stored.get("kind"))
-            )
+            value = StoredValue(stored["value"], stored.get("shape"), stored.get("kind"))
+            return self.form_of_before.deserialize_checked(value)
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 

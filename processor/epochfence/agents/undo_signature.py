@@ -122,9 +122,8 @@ def _may_accept_undo(callback: object, function: FunctionType, name: str) -> boo
 
 
 def _may_use_parameter(function: FunctionType, name: str) -> bool:
-    return hasattr(function, "__wrapped__") or any(
-        variable == name for variable, _ in _iter_variable_reads(function.__code__)
-    )
+    read_variables = (variable for variable, _ in _iter_variable_reads(function.__code__))
+    return hasattr(function, "__wrapped__") or name in read_variables
 
 
 def _reads_undo_field(function: FunctionType) -> bool:
