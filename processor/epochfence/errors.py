@@ -105,9 +105,7 @@ def format_install_command(extra_name: str) -> str:
     except PackageNotFoundError:
         requirements = []
     marker = f"extra == '{extra_name}'"
-    packages = [
-        f"'{package.strip()}'" for package, _, condition in requirements if marker in condition.replace('"', "'")
-    ]
+    packages = [f"'{spec.strip()}'" for spec, _, condition in requirements if marker in condition.replace('"', "'")]
     if packages:
         return f"pip install {' '.join(packages)}"
     return f"pip install '.[{extra_name}]' in a checkout of epochfence"

@@ -15,12 +15,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, TextIO, cast
+from types import ModuleType
+from typing import Any, TextIO, cast
 
 from epochfence.text.printable import printable
-
-if TYPE_CHECKING:
-    from types import ModuleType
 
 THROTTLE_INTERVAL_S = 30.0
 
@@ -29,7 +27,7 @@ _deferred_setup: list[Callable[[], None]] = []
 
 
 @cache
-def _load_structlog() -> "ModuleType":
+def _load_structlog() -> ModuleType:
     """Import structlog on demand. It accounts for half of the startup time, and most runs log nothing."""
     import structlog
 
@@ -82,9 +80,7 @@ class Logger:
 
 def _escape_value(value: Any) -> Any:
     """Escape strings and exceptions. Other values are left to the renderer, which prints their repr()."""
-    if isinstance(value, str | BaseException):
-        return printable(str(value))
-    return value
+    return printable(str(value)) if isinstance(value, str | BaseException) else value
 
 
 class EscapingFilter(logging.Filter):

@@ -14,12 +14,7 @@ from typing import Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 from pydantic_core import PydanticCustomError
-from pydantic_settings import (
-    BaseSettings,
-    InitSettingsSource,
-    PydanticBaseSettingsSource,
-    SettingsConfigDict,
-)
+from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
@@ -41,8 +36,6 @@ _NON_SETTING_VARIABLES = re.compile(
 _PATH_PROPERTIES = re.compile(r".*\.(location|keytab)")
 """librdkafka properties whose values are file paths."""
 _ADDRESS_PATTERN = r"^$|^([^\s:\[\]/@]+|\[[0-9a-fA-F:.]+\]):[0-9]{1,5}$"
-
-
 _LOG_LOCATION_SETTINGS = ("bootstrap_servers", "log")
 """Mutually exclusive: the event log is either on Kafka or in a file."""
 
@@ -124,8 +117,9 @@ class Settings(BaseSettings):
     @classmethod
     def _normalize_value(cls, value: Any, info: ValidationInfo) -> Any:
         """Strip quotes left by `docker run --env-file`, and reject booleans that pydantic would coerce to int."""
-        if isinstance(value, str) and len(value.strip()) > 1 and value.strip()[0] == value.strip()[-1] in "\"'":
-            return value.strip()[1:-1]
+        text = value.strip() if isinstance(value, str) else ""
+        if len(text) > 1 and text[0] in "\"'" and text[-1] == text[0]:
+            return text[1:-1]
         if isinstance(value, bool) and cls.model_fields[str(info.field_name)].annotation is int:
             raise PydanticCustomError("int_type", "Input should be a valid integer, not a boolean")
         return value
@@ -133,9 +127,7 @@ class Settings(BaseSettings):
     @field_validator("store_directory", "schema_registry_url", "token_provider", *_LOG_LOCATION_SETTINGS, mode="before")
     @classmethod
     def _empty_is_unset(cls, value: Any) -> Any:
-        if value == "":
-            return None
-        return value
+        return None if value == "" else value
 
     @field_validator("skip_topic_settings", mode="before")
     @classmethod
@@ -148,9 +140,7 @@ class Settings(BaseSettings):
     @field_validator("store_directory")
     @classmethod
     def _expand_home(cls, value: Path | None) -> Path | None:
-        if value is None:
-            return None
-        return expand_home(value)
+        return None if value is None else expand_home(value)
 
     @field_validator("kafka", mode="before")
     @classmethod
@@ -231,9 +221,8 @@ def load_settings(**options: Any) -> Settings:
         raise UsageError(_format_validation_error(error, overrides)) from None
     except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
-        raise UsageError(
-            f"{_find_env_variable('kafka')} cannot be read: it must be a JSON object, as {example}"
-        ) from None
+        variable = _find_env_variable("kafka")
+        raise UsageError(f"{variable} cannot be read: it must be a JSON object, as {example}") from None
 
 
 @cache  # logged once for each process
@@ -244,17 +233,17 @@ def _warn_if_unknown_variable(variable: str) -> None:
 
 
 def _format_validation_error(error: ValidationError, overrides: dict[str, Any]) -> str:
-    unknown_messages = []
+    messages = []
     invalid_messages = []
     for detail in error.errors():
         name = ".".join(map(str, detail["loc"]))
         if detail["type"] == "extra_forbidden":
-            unknown_messages.append(f"{_get_settings_path()}: {_format_unknown_setting(name)}")
+            messages.append(f"{_get_settings_path()}: {_format_unknown_setting(name)}")
         else:
             invalid_messages.append(f"{name}{_format_source(str(detail['loc'][0]), overrides)}: {detail['msg']}")
-    return "; ".join(
-        [*unknown_messages, *(["a setting does not fit: " + "; ".join(invalid_messages)] if invalid_messages else [])]
-    )
+    if invalid_messages:
+        messages.append("a setting does not fit: " + "; ".join(invalid_messages))
+    return "; ".join(messages)
 
 
 def _format_source(setting: str, overrides: dict[str, Any]) -> str:

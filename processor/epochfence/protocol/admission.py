@@ -49,11 +49,9 @@ def check_admission(
     call_id = event.call_id.encode()
     if not is_correct_partition or key is None or key != call_id:
         return Reason.MISROUTED
-    if not call_id or len(call_id) > MAX_CALL_ID_BYTES or call_id[0] == 0:
+    if not call_id or len(call_id) > MAX_CALL_ID_BYTES or call_id[0] == 0:  # NUL starts the table keys of ledgers
         return Reason.MALFORMED
-    if type(event) is not ToolCall:
-        return None
-    return _check_tool_call(event, origin, parameters)
+    return _check_tool_call(event, origin, parameters) if type(event) is ToolCall else None
 
 
 def _check_tool_call(event: ToolCall, origin: Input, parameters: Parameters) -> Reason | None:
@@ -126,9 +124,8 @@ def _iter_tool_call_faults(event: ToolCall, timestamp_ms: int, parameters: Param
             yield EventFault(Reason.MALFORMED, f"{name} is empty")
     yield from _iter_label_faults(event.labels)
     if event.policy is Policy.REPLAY and not event.idempotency_key:
-        yield EventFault(
-            Reason.MALFORMED, "idempotency_key is empty: the policy REPLAY needs one, which the tool honours"
-        )
+        message = "idempotency_key is empty: the policy REPLAY needs one, which the tool honours"
+        yield EventFault(Reason.MALFORMED, message)
     yield from _iter_size_faults("arguments", event.arguments, parameters)
     age_ms = timestamp_ms - event.occurred_at_ms
     if age_ms > parameters.retention_ms:
@@ -143,9 +140,8 @@ def _iter_label_faults(labels: dict[str, str]) -> Iterator[EventFault]:
         for part_name, part, max_bytes in (("name", name, MAX_LABEL_NAME_BYTES), ("value", text, MAX_LABEL_BYTES)):
             size = len(part.encode())
             if size > max_bytes:
-                yield EventFault(
-                    Reason.MALFORMED, f"the {part_name} of a label has {size} bytes: at most {max_bytes} may be"
-                )
+                message = f"the {part_name} of a label has {size} bytes: at most {max_bytes} may be"
+                yield EventFault(Reason.MALFORMED, message)
 
 
 def _iter_size_faults(name: str, body: bytes | None, parameters: Parameters) -> Iterator[EventFault]:

@@ -252,6 +252,7 @@ EVENT_TYPES: Final = {
 }
 
 EventFields = tuple[EventType, int | None, Outcome | None, Cause | None, str | None]
+_NO_EVENT_FIELDS: Final[EventFields] = (EventType.NONE, None, None, None, None)
 
 
 def _extract_event_fields(event: Event) -> EventFields:
@@ -304,9 +305,6 @@ def build_decision(
     )
 
 
-_NO_EVENT_FIELDS: Final[EventFields] = (EventType.NONE, None, None, None, None)
-
-
 def build_stateless_rejection(
     event: Event | None,
     call_id: str,
@@ -320,31 +318,30 @@ def build_stateless_rejection(
 
     `event` is None if the input could not be decoded.
     """
-    event_type, epoch, outcome, cause, execution_id = (
-        _NO_EVENT_FIELDS if event is None else _extract_event_fields(event)
-    )
+    event_fields = _NO_EVENT_FIELDS if event is None else _extract_event_fields(event)
+    event_type, epoch, outcome, cause, execution_id = event_fields
     return Decision(
-        seq,
-        call_id,
-        0,
-        Verdict.REJECT,
-        reason,
-        event_type,
-        epoch,
-        outcome,
-        cause,
-        execution_id,
-        origin,
-        None,
-        0,
-        None,
-        None,
-        None,
-        None,
-        None,
-        False,
-        orphaned_effect,
-        None,
-        None,
-        rules_version,
+        seq=seq,
+        call_id=call_id,
+        call_seq=0,
+        verdict=Verdict.REJECT,
+        reason=reason,
+        event=event_type,
+        epoch=epoch,
+        outcome=outcome,
+        cause=cause,
+        execution_id=execution_id,
+        input=origin,
+        incarnation=None,
+        live_epoch=0,
+        status=None,
+        committed_epoch=None,
+        committed_by=None,
+        committed_outcome=None,
+        commit_seq=None,
+        unsettled=False,
+        orphaned_effect=orphaned_effect,
+        payload=None,
+        dispatch=None,
+        rules_version=rules_version,
     )

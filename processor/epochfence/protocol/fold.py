@@ -48,8 +48,7 @@ from epochfence.protocol.vocabulary import (
 )
 
 Ruling = tuple[Verdict, Reason, Dispatch | None]
-# Legacy alias (releases up to 0.2.0).
-Answer = Ruling
+Answer = Ruling  # legacy alias (releases up to 0.2.0)
 RowAction = Callable[[CallRecord, Event, Input, int], Ruling]
 """Called with `(record, event, origin, max_body_bytes)`. Modifies the record in place."""
 
@@ -105,34 +104,34 @@ def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
         record.first_ok_execution = None
     record.compensations_sent += 1
     return Dispatch(
-        Action.COMPENSATE,
-        record.tool,
-        record.arguments,
-        record.live_epoch,
-        _require_incarnation(record),
-        None,
-        record.compensation_key,
-        record.effective_key,
-        record.evidence,
-        record.timeout_ms,
-        record.compensations_sent,
+        action=Action.COMPENSATE,
+        tool=record.tool,
+        arguments=record.arguments,
+        epoch=record.live_epoch,
+        incarnation=_require_incarnation(record),
+        runner=None,
+        idempotency_key=record.compensation_key,
+        call_idempotency_key=record.effective_key,
+        evidence=record.evidence,
+        timeout_ms=record.timeout_ms,
+        attempt=record.compensations_sent,
     )
 
 
 def _dispatch_call(record: CallRecord) -> Dispatch:
     record.calls_sent += 1
     return Dispatch(
-        Action.CALL,
-        record.tool,
-        record.arguments,
-        record.live_epoch,
-        _require_incarnation(record),
-        record.runner,
-        record.effective_key,
-        None,
-        None,
-        record.timeout_ms,
-        record.calls_sent,
+        action=Action.CALL,
+        tool=record.tool,
+        arguments=record.arguments,
+        epoch=record.live_epoch,
+        incarnation=_require_incarnation(record),
+        runner=record.runner,
+        idempotency_key=record.effective_key,
+        call_idempotency_key=None,
+        evidence=None,
+        timeout_ms=record.timeout_ms,
+        attempt=record.calls_sent,
     )
 
 
@@ -208,56 +207,76 @@ def _retry_compensation(record: CallRecord, event: Event, origin: Input, max_bod
 
 # ---- Transition table ------------------------------------------------------------------------------------------------
 
-_V, _R = Verdict, Reason
 _NO_RECORD: Final = "none"
 
+# Each row gives its condition (event, record) and, on the next line, its outcome.
 # fmt: off
-R1_OPEN: Final = TransitionRow(1, "ToolCall", _NO_RECORD, _V.OPEN, _R.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
-R2_OPEN_CANCELLED: Final = TransitionRow(2, "ToolCall", "CANCELLED", _V.REJECT, _R.FENCED_BEFORE_OPEN)
-R3_DUPLICATE_CALL: Final = TransitionRow(3, "ToolCall", "any, same tool, arguments and idempotency_key", _V.REJECT, _R.DUPLICATE,
-                "the decision states how the call stands")
-R4_CONFLICTING_CALL: Final = TransitionRow(4, "ToolCall", "any", _V.REJECT, _R.CONFLICT)
-R5_CANCEL_UNOPENED: Final = TransitionRow(5, "Timeout, epoch 1, no incarnation", _NO_RECORD, _V.FENCE, _R.FENCED_BEFORE_OPEN,
-                "live 2 (COMPENSATION), CANCELLED; no dispatch, because nothing was sent")
-R6_ILL_FORMED_UNKNOWN: Final = TransitionRow(6, "ill-formed", _NO_RECORD, _V.REJECT, _R.MALFORMED, "", OrphanHandling.FLAG, _reject_ill_formed)
-R7_UNKNOWN_CALL: Final = TransitionRow(7, "any", _NO_RECORD, _V.REJECT, _R.UNKNOWN_CALL, "", OrphanHandling.FLAG)
-R8_WRONG_INCARNATION: Final = TransitionRow(8, "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any", _V.REJECT,
-                _R.WRONG_INCARNATION, "", OrphanHandling.FLAG)
-R9_ILL_FORMED: Final = TransitionRow(9, "ill-formed", "any", _V.REJECT, _R.MALFORMED, "", OrphanHandling.HANDLE, _reject_ill_formed)
-R10_FUTURE_EPOCH: Final = TransitionRow(10, "any", "epoch > live", _V.REJECT, _R.FUTURE_EPOCH, "", OrphanHandling.HANDLE)
-R11_STALE_EPOCH: Final = TransitionRow(11, "any", "epoch < live", _V.REJECT, _R.STALE_EPOCH, "", OrphanHandling.HANDLE)
-R12_ALREADY_CANCELLED: Final = TransitionRow(12, "Timeout", "CANCELLED", _V.REJECT, _R.CLOSED)
-R13_OPERATOR_RETRY: Final = TransitionRow(13, "Timeout, cause OPERATOR", "ESCALATED, unsettled, or with a reported effect", _V.FENCE, _R.NONE,
-                 "Raise(COMPENSATION), even beyond max_epochs", OrphanHandling.IGNORE, _start_compensation)
-R14_ALREADY_COMMITTED: Final = TransitionRow(14, "Timeout", "COMMITTED, no clean-up in flight", _V.REJECT, _R.ALREADY_COMMITTED,
-                 "the epoch is **not** raised")
-R15_ESCALATE: Final = TransitionRow(15, "Timeout", "live = max_epochs or more", _V.ESCALATE, _R.EPOCHS_EXHAUSTED,
-                 "ESCALATED; a COMMITTED call stays COMMITTED", OrphanHandling.IGNORE, _escalate)
-R16_REPLAY: Final = TransitionRow(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs", _V.FENCE,
-                 _R.NONE, "Raise(CALL)", OrphanHandling.IGNORE, _replay_call)
-R17_COMPENSATE: Final = TransitionRow(17, "Timeout", "any", _V.FENCE, _R.NONE, "Raise(COMPENSATION)", OrphanHandling.IGNORE, _start_compensation)
-R18_UNEXPECTED_RESULT: Final = TransitionRow(18, "Result", "live epoch is a COMPENSATION", _V.REJECT, _R.WRONG_SPEAKER, "", OrphanHandling.HANDLE)
-R19_UNEXPECTED_UNDO: Final = TransitionRow(19, "Compensation", "live epoch is a CALL", _V.REJECT, _R.WRONG_SPEAKER)
-R20_DUPLICATE_RESULT: Final = TransitionRow(20, "Result", "COMMITTED, same outcome and payload", _V.REJECT, _R.DUPLICATE)
-R21_CONFLICTING_RESULT: Final = TransitionRow(21, "Result", "COMMITTED", _V.REJECT, _R.CONFLICT, "", OrphanHandling.HANDLE)
-R22_OUTCOME_UNKNOWN: Final = TransitionRow(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record", "INFLIGHT", _V.FENCE,
-                 _R.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible", OrphanHandling.IGNORE,
-                 _fence_unknown_outcome)
-R23_COMMIT_RESULT: Final = TransitionRow(23, "Result SUCCESS or FAILURE", "INFLIGHT", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
-                 OrphanHandling.IGNORE, _commit_result)
-R24_DUPLICATE_UNDO: Final = TransitionRow(24, "Compensation", "the live epoch is done", _V.REJECT, _R.DUPLICATE)
-R25_COMMIT_UNDO: Final = TransitionRow(25, "Compensation OK", "COMPENSATING or ESCALATED", _V.COMMIT, _R.NONE, "committed = live, COMMITTED",
-                 OrphanHandling.IGNORE, _commit_compensation)
-R26_SETTLE: Final = TransitionRow(26, "Compensation OK", "a clean-up in flight", _V.SETTLE, _R.NONE, "the commit stands", OrphanHandling.IGNORE,
-                 _settle)
-R27_RETRY_UNDO: Final = TransitionRow(27, "Compensation", "any", _V.FENCE, _R.COMPENSATION_FAILED,
-                 "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED", OrphanHandling.IGNORE, _retry_compensation)
-# fmt: on
+R1_OPEN: Final = TransitionRow(1, "ToolCall", _NO_RECORD,
+    Verdict.OPEN, Reason.NONE, "live 1 (CALL), INFLIGHT; dispatch CALL")
+R2_OPEN_CANCELLED: Final = TransitionRow(2, "ToolCall", "CANCELLED",
+    Verdict.REJECT, Reason.FENCED_BEFORE_OPEN)
+R3_DUPLICATE_CALL: Final = TransitionRow(3, "ToolCall", "any, same tool, arguments and idempotency_key",
+    Verdict.REJECT, Reason.DUPLICATE, "the decision states how the call stands")
+R4_CONFLICTING_CALL: Final = TransitionRow(4, "ToolCall", "any",
+    Verdict.REJECT, Reason.CONFLICT)
+R5_CANCEL_UNOPENED: Final = TransitionRow(5, "Timeout, epoch 1, no incarnation", _NO_RECORD,
+    Verdict.FENCE, Reason.FENCED_BEFORE_OPEN, "live 2 (COMPENSATION), CANCELLED; no dispatch, because nothing was sent")
+R6_ILL_FORMED_UNKNOWN: Final = TransitionRow(6, "ill-formed", _NO_RECORD,
+    Verdict.REJECT, Reason.MALFORMED, orphan=OrphanHandling.FLAG, action=_reject_ill_formed)
+R7_UNKNOWN_CALL: Final = TransitionRow(7, "any", _NO_RECORD,
+    Verdict.REJECT, Reason.UNKNOWN_CALL, orphan=OrphanHandling.FLAG)
+R8_WRONG_INCARNATION: Final = TransitionRow(8,
+    "any, with an incarnation that is not the record's (a CANCELLED record has none)", "any",
+    Verdict.REJECT, Reason.WRONG_INCARNATION, orphan=OrphanHandling.FLAG)
+R9_ILL_FORMED: Final = TransitionRow(9, "ill-formed", "any",
+    Verdict.REJECT, Reason.MALFORMED, orphan=OrphanHandling.HANDLE, action=_reject_ill_formed)
+R10_FUTURE_EPOCH: Final = TransitionRow(10, "any", "epoch > live",
+    Verdict.REJECT, Reason.FUTURE_EPOCH, orphan=OrphanHandling.HANDLE)
+R11_STALE_EPOCH: Final = TransitionRow(11, "any", "epoch < live",
+    Verdict.REJECT, Reason.STALE_EPOCH, orphan=OrphanHandling.HANDLE)
+R12_ALREADY_CANCELLED: Final = TransitionRow(12, "Timeout", "CANCELLED",
+    Verdict.REJECT, Reason.CLOSED)
+R13_OPERATOR_RETRY: Final = TransitionRow(13, "Timeout, cause OPERATOR",
+    "ESCALATED, unsettled, or with a reported effect",
+    Verdict.FENCE, Reason.NONE, "Raise(COMPENSATION), even beyond max_epochs", action=_start_compensation)
+R14_ALREADY_COMMITTED: Final = TransitionRow(14, "Timeout", "COMMITTED, no clean-up in flight",
+    Verdict.REJECT, Reason.ALREADY_COMMITTED, "the epoch is **not** raised")
+R15_ESCALATE: Final = TransitionRow(15, "Timeout", "live = max_epochs or more",
+    Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED, "ESCALATED; a COMMITTED call stays COMMITTED", action=_escalate)
+R16_REPLAY: Final = TransitionRow(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs",
+    Verdict.FENCE, Reason.NONE, "Raise(CALL)", action=_replay_call)
+R17_COMPENSATE: Final = TransitionRow(17, "Timeout", "any",
+    Verdict.FENCE, Reason.NONE, "Raise(COMPENSATION)", action=_start_compensation)
+R18_UNEXPECTED_RESULT: Final = TransitionRow(18, "Result", "live epoch is a COMPENSATION",
+    Verdict.REJECT, Reason.WRONG_SPEAKER, orphan=OrphanHandling.HANDLE)
+R19_UNEXPECTED_UNDO: Final = TransitionRow(19, "Compensation", "live epoch is a CALL",
+    Verdict.REJECT, Reason.WRONG_SPEAKER)
+R20_DUPLICATE_RESULT: Final = TransitionRow(20, "Result", "COMMITTED, same outcome and payload",
+    Verdict.REJECT, Reason.DUPLICATE)
+R21_CONFLICTING_RESULT: Final = TransitionRow(21, "Result", "COMMITTED",
+    Verdict.REJECT, Reason.CONFLICT, orphan=OrphanHandling.HANDLE)
+R22_OUTCOME_UNKNOWN: Final = TransitionRow(22, "Result UNKNOWN; or FAILURE with epoch > 1 or on a suspected record",
+    "INFLIGHT",
+    Verdict.FENCE, Reason.OUTCOME_UNKNOWN, "as row 16 or 17 with cause DEADLINE, because an effect is possible",
+    action=_fence_unknown_outcome)
+R23_COMMIT_RESULT: Final = TransitionRow(23, "Result SUCCESS or FAILURE", "INFLIGHT",
+    Verdict.COMMIT, Reason.NONE, "committed = live, COMMITTED", action=_commit_result)
+R24_DUPLICATE_UNDO: Final = TransitionRow(24, "Compensation", "the live epoch is done",
+    Verdict.REJECT, Reason.DUPLICATE)
+R25_COMMIT_UNDO: Final = TransitionRow(25, "Compensation OK", "COMPENSATING or ESCALATED",
+    Verdict.COMMIT, Reason.NONE, "committed = live, COMMITTED", action=_commit_compensation)
+R26_SETTLE: Final = TransitionRow(26, "Compensation OK", "a clean-up in flight",
+    Verdict.SETTLE, Reason.NONE, "the commit stands", action=_settle)
+R27_RETRY_UNDO: Final = TransitionRow(27, "Compensation", "any",
+    Verdict.FENCE, Reason.COMPENSATION_FAILED, "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED",
+    action=_retry_compensation)
 
-# fmt: off
 ROWS: Final = (
-    R1_OPEN, R2_OPEN_CANCELLED, R3_DUPLICATE_CALL, R4_CONFLICTING_CALL, R5_CANCEL_UNOPENED, R6_ILL_FORMED_UNKNOWN, R7_UNKNOWN_CALL, R8_WRONG_INCARNATION, R9_ILL_FORMED, R10_FUTURE_EPOCH, R11_STALE_EPOCH, R12_ALREADY_CANCELLED, R13_OPERATOR_RETRY, R14_ALREADY_COMMITTED,
-    R15_ESCALATE, R16_REPLAY, R17_COMPENSATE, R18_UNEXPECTED_RESULT, R19_UNEXPECTED_UNDO, R20_DUPLICATE_RESULT, R21_CONFLICTING_RESULT, R22_OUTCOME_UNKNOWN, R23_COMMIT_RESULT, R24_DUPLICATE_UNDO, R25_COMMIT_UNDO, R26_SETTLE, R27_RETRY_UNDO,
+    R1_OPEN, R2_OPEN_CANCELLED, R3_DUPLICATE_CALL, R4_CONFLICTING_CALL, R5_CANCEL_UNOPENED, R6_ILL_FORMED_UNKNOWN,
+    R7_UNKNOWN_CALL, R8_WRONG_INCARNATION, R9_ILL_FORMED, R10_FUTURE_EPOCH, R11_STALE_EPOCH, R12_ALREADY_CANCELLED,
+    R13_OPERATOR_RETRY, R14_ALREADY_COMMITTED, R15_ESCALATE, R16_REPLAY, R17_COMPENSATE, R18_UNEXPECTED_RESULT,
+    R19_UNEXPECTED_UNDO, R20_DUPLICATE_RESULT, R21_CONFLICTING_RESULT, R22_OUTCOME_UNKNOWN, R23_COMMIT_RESULT,
+    R24_DUPLICATE_UNDO, R25_COMMIT_UNDO, R26_SETTLE, R27_RETRY_UNDO,
 )
 # fmt: on
 """In order of precedence: the first matching row applies."""
@@ -402,12 +421,9 @@ def _handle_orphan(
 def _track_double_compensation(record: CallRecord, event: Compensation) -> bool:
     """Record the first OK under the current compensation key, and return True for an OK from another execution."""
     epoch, first_epoch = event.epoch, record.key_first_epoch
-    if (
-        event.outcome is not Outcome.OK
-        or epoch is None
-        or first_epoch is None
-        or not first_epoch <= epoch <= record.live_epoch
-    ):
+    if event.outcome is not Outcome.OK or epoch is None or first_epoch is None:
+        return False
+    if not first_epoch <= epoch <= record.live_epoch:
         return False
     execution = digest(event.execution_id)
     if record.first_ok_execution is None:
@@ -440,25 +456,23 @@ def fold(
     if row is R1_OPEN:
         assert type(event) is ToolCall
         new_record = opened(event, origin, seq)
-        return new_record, build_decision(
-            new_record, event, origin, _V.OPEN, _R.NONE, _dispatch_call(new_record), False, rules_version
-        )
+        dispatch: Dispatch | None = _dispatch_call(new_record)
+        decision = build_decision(new_record, event, origin, row.verdict, row.reason, dispatch, False, rules_version)
+        return new_record, decision
     if row is R5_CANCEL_UNOPENED:
         new_record = cancelled(event, origin, seq)
-        return new_record, build_decision(
-            new_record, event, origin, _V.FENCE, _R.FENCED_BEFORE_OPEN, None, False, rules_version
-        )
+        decision = build_decision(new_record, event, origin, row.verdict, row.reason, None, False, rules_version)
+        return new_record, decision
     if record is None:
         reason = check_well_formed(event, max_body_bytes) or row.reason
-        return None, build_stateless_rejection(
-            event, event.call_id, origin, seq, reason, _may_have_effect(event), rules_version
-        )
+        is_orphaned = _may_have_effect(event)
+        return None, build_stateless_rejection(event, event.call_id, origin, seq, reason, is_orphaned, rules_version)
     new_record = copy_record(record)
     new_record.seq = seq
     new_record.call_seq += 1
     is_orphaned = False
     if row.action is None:
-        verdict, reason, dispatch = _V.REJECT, row.reason, None
+        verdict, reason, dispatch = Verdict.REJECT, row.reason, None
     else:
         verdict, reason, dispatch = row.action(new_record, event, origin, max_body_bytes)
     if row.orphan is not OrphanHandling.IGNORE and _may_have_effect(event):

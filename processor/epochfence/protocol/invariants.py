@@ -27,18 +27,15 @@ def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
 def _raise_if_violated(violation: str | None, decision: Decision) -> None:
     if violation:
         origin = decision.input
-        raise InvariantError(
-            f"{violation} (call {decision.call_id!r}, seq {decision.seq}, {origin.topic}[{origin.partition}]@{origin.offset})"
-        )
+        position = f"{origin.topic}[{origin.partition}]@{origin.offset}"
+        raise InvariantError(f"{violation} (call {decision.call_id!r}, seq {decision.seq}, {position})")
 
 
 def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
     decision = step.decision
     if decision.dispatch is not None or decision.status is not None or decision.call_seq:
         return "a decision about a ledger speaks of a call"
-    if step.record is None:
-        return None
-    return find_ledger_violation(before, step.record, decision.seq)
+    return None if step.record is None else find_ledger_violation(before, step.record, decision.seq)
 
 
 def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:

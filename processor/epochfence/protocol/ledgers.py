@@ -37,6 +37,7 @@ HEAD: Final = "head"
 CLOSE: Final = "close"
 
 _HASH_MARKER: Final = "#sha256:"
+_HASH_HEX_DIGITS: Final = 64
 _TABLE_KEY_PREFIX: Final = "\0"
 _MAX_COUNT_DIGITS: Final = 18
 _PLACEHOLDER_TOOL: Final = "(a ledger, not a call)"
@@ -96,7 +97,7 @@ def shorten_ledger_name(name: str) -> str:
     # A short name that looks hashed is hashed too, so that two names never share a ledger.
     if len(encoded) <= MAX_NAME_BYTES and _HASH_MARKER not in name and "\0" not in name:
         return name
-    prefix = encoded[: MAX_NAME_BYTES - len(_HASH_MARKER) - 64].decode(errors="ignore").partition("\0")[0]
+    prefix = encoded[: MAX_NAME_BYTES - len(_HASH_MARKER) - _HASH_HEX_DIGITS].decode(errors="ignore").partition("\0")[0]
     return f"{prefix}{_HASH_MARKER}{sha256(encoded).hexdigest()}"
 
 
@@ -110,21 +111,20 @@ def build_ledger_request(
     source: str,
     now_ms: int,
 ) -> ToolCall:
-    """Encode a request as a ToolCall. `action` is APPEND, HEAD or CLOSE."""
-    expected_count = "" if expect is None else str(expect)
+    """Encode a request as a ToolCall. `action` is APPEND, HEAD or CLOSE, and `expect` the expected entry count."""
     return ToolCall(
-        event_id,
-        LEDGER_PREFIX + name,
-        action,
-        body,
-        expected_count,
-        keep_ms,
-        Policy.COMPENSATE,
-        Orphans.REPORT,
-        0,
-        "",
-        source,
-        now_ms,
+        event_id=event_id,
+        call_id=LEDGER_PREFIX + name,
+        tool=action,
+        arguments=body,
+        idempotency_key="" if expect is None else str(expect),
+        timeout_ms=keep_ms,
+        policy=Policy.COMPENSATE,
+        orphans=Orphans.REPORT,
+        max_epochs=0,
+        runner="",
+        source=source,
+        occurred_at_ms=now_ms,
     )
 
 
@@ -178,9 +178,11 @@ def _build_record(
     seq: int,
 ) -> CallRecord:
     """Encode a ledger's state as a CallRecord. `Partition` updates `closed_at_ms` when the transaction ends."""
-    record = cancelled(event, origin, seq)
+    record = cancelled(event, origin, seq)  # serves as a blank record
     record.call_id = to_table_key(event.call_id)
-    record.tool, record.kind, record.status = _PLACEHOLDER_TOOL, Kind.UNRECOGNIZED, Status.UNRECOGNIZED
+    record.tool = _PLACEHOLDER_TOOL
+    record.kind = Kind.UNRECOGNIZED
+    record.status = Status.UNRECOGNIZED
     record.incarnation = ledger.incarnation
     record.live_epoch = ledger.entry_count
     record.settled_epoch = ledger.entry_count if ledger.closed else None
@@ -213,13 +215,13 @@ def fold_ledger(
     ledger = to_ledger_state(old_record)
     newest_digest = None if old_record is None else old_record.content_digest
     request_digest = None if event.arguments is None else _hash_request(event)
-    verdict = _check_request(event, origin, parameters) or _choose_verdict(
-        ledger, event, bool(event.event_id) and request_digest == newest_digest
-    )
+    is_duplicate = bool(event.event_id) and request_digest == newest_digest
+    verdict = _check_request(event, origin, parameters) or _choose_verdict(ledger, event, is_duplicate)
     incarnation = origin.offset if ledger.incarnation is None else ledger.incarnation
     new_state: LedgerState | None = None
     if verdict is LedgerVerdict.ENTERED:
-        new_state, newest_digest = LedgerState(incarnation, ledger.entry_count + 1, False, seq), request_digest
+        new_state = LedgerState(incarnation, ledger.entry_count + 1, False, seq)
+        newest_digest = request_digest
     elif verdict is LedgerVerdict.CLOSED:
         new_state = LedgerState(incarnation, ledger.entry_count, True, ledger.newest_seq)
     elif verdict is LedgerVerdict.READ and old_record is not None and event.timeout_ms > 0:
@@ -229,9 +231,8 @@ def fold_ledger(
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
     header = _format_header(verdict, ledger if new_state is None else new_state, ledger.newest_seq, parameters)
     decision.payload = header + (event.arguments or b"") if verdict is LedgerVerdict.ENTERED else header
-    return LedgerStep(
-        None if new_state is None else _build_record(old_record, new_state, newest_digest, event, origin, seq), decision
-    )
+    record = None if new_state is None else _build_record(old_record, new_state, newest_digest, event, origin, seq)
+    return LedgerStep(record, decision)
 
 
 def _choose_verdict(ledger: LedgerState, event: ToolCall, is_duplicate: bool) -> LedgerVerdict:
@@ -276,15 +277,15 @@ def parse_ledger_response(decision: Decision) -> LedgerResponse | None:
         return None
     header, _, body = decision.payload.partition(b"\n")
     try:
-        verdict_text, incarnation, entry_count, state, previous_seq_text, retention_ms, max_body_bytes = (
-            header.decode().split(" ")[:7]
-        )
-        verdict, previous_seq = LedgerVerdict(verdict_text), int(previous_seq_text)
+        fields = header.decode().split(" ")[:7]  # any further fields are ignored
+        verdict_text, incarnation_text, entry_count, state, previous_seq_text, retention_ms, max_body_bytes = fields
+        verdict = LedgerVerdict(verdict_text)
+        previous_seq = int(previous_seq_text)
+        incarnation = None if incarnation_text == "-1" else int(incarnation_text)
         newest_seq = decision.seq if verdict is LedgerVerdict.ENTERED else previous_seq
-        ledger = LedgerState(
-            None if incarnation == "-1" else int(incarnation), int(entry_count), state == "closed", newest_seq
-        )
-        name, entry = decision.call_id.removeprefix(LEDGER_PREFIX), body if verdict is LedgerVerdict.ENTERED else None
+        ledger = LedgerState(incarnation, int(entry_count), state == "closed", newest_seq)
+        name = decision.call_id.removeprefix(LEDGER_PREFIX)
+        entry = body if verdict is LedgerVerdict.ENTERED else None
         return LedgerResponse(name, verdict, ledger, previous_seq, int(retention_ms), int(max_body_bytes), entry)
     except ValueError:
         return None  # a damaged decision, which `audit verify` reports

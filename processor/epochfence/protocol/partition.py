@@ -78,6 +78,7 @@ class Partition:
         """The previous value of each record changed in this transaction, to restore on abort."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
         self._max_timestamp_ms: int | None = None
+        # This transaction's changes to `_call_expiry_queue`, to revert on abort.
         self._dequeued_calls: list[tuple[int, str]] = []
         self._enqueued_count = 0
 
@@ -117,12 +118,9 @@ class Partition:
         reason = check_admission(event, key, is_correct_partition, origin, self.parameters)
         if event is None or reason is not None:
             assert reason is not None
+            supports_ledgers = self.rules_version >= MIN_LEDGER_RULES_VERSION
             # Ledger requests are encoded as ToolCalls that admission considers malformed.
-            if (
-                reason is Reason.MALFORMED
-                and self.rules_version >= MIN_LEDGER_RULES_VERSION
-                and is_ledger_request(event)
-            ):
+            if reason is Reason.MALFORMED and supports_ledgers and is_ledger_request(event):
                 assert type(event) is ToolCall
                 decision = self._decide_ledger_request(event, origin, seq)
             else:
@@ -155,8 +153,7 @@ class Partition:
             self._max_timestamp_ms = timestamp_ms
 
     def _decide_ledger_request(self, event: ToolCall, origin: Input, seq: int) -> Decision:
-        key = to_table_key(event.call_id)
-        before = self.get_record(key)
+        before = self.get_record(to_table_key(event.call_id))
         step = fold_ledger(before, event, origin, seq, self.parameters, self.rules_version)
         check_ledger_step(before, step)
         if step.record is not None:
@@ -315,5 +312,4 @@ class Partition:
         self._call_expiry_queue.clear()
 
 
-# Legacy alias (releases up to 0.3.0).
-Ended = TableChanges
+Ended = TableChanges  # legacy alias (releases up to 0.3.0)

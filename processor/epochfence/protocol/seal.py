@@ -17,6 +17,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from epochfence.protocol.decisions import Checkpoint
 
 Item = TypeVar("Item")
+_METADATA_PREFIX: Final = "after seq "
 
 
 class SealHead(NamedTuple):
@@ -31,13 +32,12 @@ class SealHead(NamedTuple):
         return f"{_METADATA_PREFIX}{self.seq} {(self.chain or b'').hex()}"
 
 
-_METADATA_PREFIX: Final = "after seq "
-
-
 def parse_metadata_seq(metadata: str | None) -> int | None:
     """Return the seq from offset metadata written by `SealHead.__str__`, or None."""
-    seq = (metadata or "").removeprefix(_METADATA_PREFIX).partition(" ")[0]
-    return int(seq) if (metadata or "").startswith(_METADATA_PREFIX) and seq.isdecimal() else None
+    if not metadata or not metadata.startswith(_METADATA_PREFIX):
+        return None
+    seq = metadata.removeprefix(_METADATA_PREFIX).partition(" ")[0]
+    return int(seq) if seq.isdecimal() else None
 
 
 class Seal(Generic[Item]):
@@ -75,12 +75,9 @@ class Seal(Generic[Item]):
         self._last_seq = seq
         if checkpoint is None:
             return []
-        previous_head = self.head
-        missing_seq = (
-            previous_head.seq + 1
-            if previous_head is not None and self._first_seq > previous_head.seq + 1
-            else self._gap_seq
-        )
+        missing_seq = self._gap_seq
+        if self.head is not None and self._first_seq > self.head.seq + 1:
+            missing_seq = self.head.seq + 1  # the first gap is before the run
         if self._is_void_run(checkpoint):
             self._void_chain = checkpoint.chain.decisions
             self.cut_off_seq = missing_seq if self.cut_off_seq is None else self.cut_off_seq

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 MAX_INHERITED_FDS = 64
+"""How many descriptors the daemon accepts from a client. Any further ones are not passed on."""
 _INHERITED_STATUS_FIELDS = ("Cap", "NoNewPrivs", "Seccomp", "Cpus_allowed:")
 # The umask can only be read by setting it, so do that at import, before threads start.
 _UMASK = os.umask(0o077)
@@ -40,11 +41,9 @@ def read_process_attributes() -> list[object]:
     attributes += [resource.getrlimit(getattr(resource, name)) for name in dir(resource) if name.startswith("RLIMIT_")]
     with suppress(OSError):  # only Linux has these
         proc_dir = Path("/proc/self")
-        attributes += [
-            line for line in (proc_dir / "status").read_text().splitlines() if line.startswith(_INHERITED_STATUS_FIELDS)
-        ]
-        attributes += [
-            (proc_dir / "cgroup").read_text(),
-            *sorted(link.readlink() for link in (proc_dir / "ns").iterdir()),
-        ]
+        status_lines = (proc_dir / "status").read_text().splitlines()
+        attributes += [line for line in status_lines if line.startswith(_INHERITED_STATUS_FIELDS)]
+        cgroup = (proc_dir / "cgroup").read_text()
+        namespaces = sorted(link.readlink() for link in (proc_dir / "ns").iterdir())
+        attributes += [cgroup, *namespaces]
     return attributes

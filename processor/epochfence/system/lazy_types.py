@@ -14,7 +14,7 @@ def lazy_type(module: str, name: str) -> Any:
     return ForwardRef(f"{this_module}._imported({module!r}, {name!r})")
 
 
-def _imported(module: str, name: str) -> Any:
+def _imported(module: str, name: str) -> Any:  # called by name from the expression above
     try:
         return getattr(import_module(module), name)
     except ImportError:  # the extra is not installed, so no value has this type

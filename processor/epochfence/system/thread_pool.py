@@ -192,6 +192,7 @@ class _Workers:
         try:
             _process_state.start_thread(partial(self._run_worker, inbox), next(self._names))
         except RuntimeError as error:
+            # During interpreter shutdown, the job can wait in the backlog for an existing thread.
             if not _is_shutdown_error(error) or not self._alive:
                 raise
         else:
@@ -212,6 +213,7 @@ class _Workers:
         with suppress(Empty):
             return inbox.get(timeout=_MAX_IDLE_S)
         with self._lock:
+            # If the inbox is no longer idle, `assign` gave it a job just after the timeout.
             if inbox in self._idle and len(self._alive) > 1:
                 self._idle.remove(inbox)
                 self._alive.remove(inbox)

@@ -22,7 +22,6 @@ BLANK_LINES_MAX = 100_000
 """The limit on consecutive blank lines."""
 NUL_ERROR_MESSAGE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
 _CHUNK_BYTES = 1 << 16
-_UTF_8_BOM = codecs.BOM_UTF8
 _DOS_EOF = b"\x1a"
 """Ctrl-Z, which `copy a+b c` appends on Windows."""
 _UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
@@ -39,9 +38,8 @@ def decode_text(data: bytes) -> str:
         decoded_text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line_number = data.count(b"\n", 0, error.start) + 1
-        raise TextError(
-            f"line {line_number} is not in {encoding.removesuffix('-sig').upper()}: save it as UTF-8"
-        ) from None
+        encoding_name = encoding.removesuffix("-sig").upper()
+        raise TextError(f"line {line_number} is not in {encoding_name}: save it as UTF-8") from None
     if "\0" in decoded_text:
         raise TextError(NUL_ERROR_MESSAGE)
     return decoded_text
@@ -78,7 +76,7 @@ def iter_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
     for line in _split_lines(_transcode_to_utf_8(chunks)):
         if line is None:
             yield None
-        elif line.strip() in (b"", _UTF_8_BOM, _DOS_EOF):
+        elif line.strip() in (b"", codecs.BOM_UTF8, _DOS_EOF):
             pending_blank_lines += 1
             if pending_blank_lines > BLANK_LINES_MAX:
                 raise TextError(f"blank, as are {BLANK_LINES_MAX:,} before it")
@@ -106,12 +104,8 @@ def _split_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
     yield from _split_on_carriage_returns(bytes(buffer))
 
 
-def _split_on_carriage_returns(line: bytes) -> Iterator[bytes]:
-    line = line.rstrip(b"\r")
-    if b"\r" in line:
-        yield from line.split(b"\r")
-    else:
-        yield line
+def _split_on_carriage_returns(line: bytes) -> list[bytes]:
+    return line.rstrip(b"\r").split(b"\r")
 
 
 def _transcode_to_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
@@ -157,7 +151,7 @@ class LineInput:
         while True:
             while not self._is_readable(0) and self._is_busy():
                 yield None
-            self._is_readable(None)
+            self._is_readable(None)  # block until there is input
             try:
                 chunk = os.read(self._descriptor, _CHUNK_BYTES)
             except BlockingIOError:  # another process has read from the shared pipe

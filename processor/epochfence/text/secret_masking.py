@@ -50,9 +50,8 @@ def is_secret_name(name: str) -> bool:
 
 def find_secrets_in_text(text: str) -> list[str]:
     """Find URL passwords, bearer tokens, and values as in `password=…`, `"password": "…"` and `--password …`."""
-    named_secrets = [
-        value for pattern in _NAME_VALUE_PATTERNS for name, value in pattern.findall(text) if is_secret_name(name)
-    ]
+    pairs = [pair for pattern in _NAME_VALUE_PATTERNS for pair in pattern.findall(text)]
+    named_secrets = [value for name, value in pairs if is_secret_name(name)]
     return [*_INLINE_SECRET.findall(text), *named_secrets]
 
 
@@ -63,12 +62,8 @@ def find_secret_in_item(previous: str, item: str, *, is_command: bool) -> str:
     list might simply be a list of field names.
     """
     is_previous_a_name = previous.startswith("-") or (is_command and not _SECRET_LIKE_SUBCOMMAND.fullmatch(previous))
-    if (
-        is_previous_a_name
-        and re.fullmatch(r"[\w.-]+", previous)
-        and is_secret_name(previous)
-        and not item.startswith("--")
-    ):
+    follows_secret_name = is_previous_a_name and re.fullmatch(r"[\w.-]+", previous) and is_secret_name(previous)
+    if follows_secret_name and not item.startswith("--"):
         return item
     if previous in ("-u", "--user") and (login := re.fullmatch(r"[^\d:][^:]*:([^/].*)", item)):
         return login[1]
@@ -81,7 +76,8 @@ def find_secrets_in_command(command: list[str]) -> list[str]:
     secrets = []
     for previous, argument in pairwise(["", *command]):
         secrets += find_secrets_in_text(argument)
-        name_value_pairs = [argument.partition("=")[::2]]
+        inline_name, _, inline_value = argument.partition("=")
+        name_value_pairs = [(inline_name, inline_value)]
         if previous.startswith("-") and "=" not in previous:
             name_value_pairs.append((previous, argument))
         secrets += [value for name, value in name_value_pairs if is_secret_name(name)]
@@ -91,6 +87,6 @@ def find_secrets_in_command(command: list[str]) -> list[str]:
 
 def mask_credentials(text: str) -> str:
     """Truncate an error message and mask the credentials that HTTP and database clients typically put in it."""
-    return _CREDENTIAL_IN_ERROR.sub(
-        lambda match: f"{match[1] or match[2] or match[3] or ''}***", text[:_MAX_ERROR_CHARS]
-    )
+    text = text[:_MAX_ERROR_CHARS]
+    # Each group captures a prefix that stays visible, such as "password=".
+    return _CREDENTIAL_IN_ERROR.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text)

@@ -50,6 +50,4 @@ def classify_undo_failure(reason: EventReason, payload: bytes | None = None) -> 
         return UndoFailure.INNER_NO_UNDO
     if reason.code != ReasonCode.REFUSED:
         return UndoFailure.PASSING
-    if reason.detail.endswith(_LEGACY_NESTED_NO_UNDO_SUFFIX):
-        return UndoFailure.INNER_NO_UNDO
-    return UndoFailure.REFUSED
+    return UndoFailure.INNER_NO_UNDO if reason.detail.endswith(_LEGACY_NESTED_NO_UNDO_SUFFIX) else UndoFailure.REFUSED

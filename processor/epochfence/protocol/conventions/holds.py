@@ -59,9 +59,7 @@ class HoldRelease:
 
     def to_fields(self) -> dict[str, Any]:
         fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.group}
-        if self.is_last:
-            return {**fields, "withheld": True}
-        return fields
+        return {**fields, "withheld": True} if self.is_last else fields
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,11 +123,8 @@ class CallRequested(RequestMetadata):
 
     def to_fields(self) -> dict[str, Any]:
         call_fields = _drop_none(call=self.call_id, tool=self.tool, outer=self.parent_id, agent=self.agent)
-        return {
-            **call_fields,
-            **self.metadata,
-            **_drop_none(step=self.step, first=self.first_run, target=self.request_digest),
-        }
+        identity_fields = _drop_none(step=self.step, first=self.first_run, target=self.request_digest)
+        return {**call_fields, **self.metadata, **identity_fields}
 
     def to_request_dict(self, *, is_awaited: bool) -> dict[str, Any]:
         """Return the request as the callback of `Calls.unseen` receives it."""
@@ -177,11 +174,8 @@ class CallUnreported:
 
     def to_fields(self) -> dict[str, Any]:
         call_fields = _drop_none(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.parent_id)
-        return {
-            **self.metadata,
-            **call_fields,
-            **_drop_none(person=self.expects_escalation or None, not_done=self.expects_undo or None),
-        }
+        expectations = _drop_none(person=self.expects_escalation or None, not_done=self.expects_undo or None)
+        return {**self.metadata, **call_fields, **expectations}
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,9 +188,8 @@ class CallReported:
     """Metadata of the repeat request that received the outcome, or None if a later turn reported it."""
 
     def to_fields(self) -> dict[str, Any]:
-        return _drop_none(
-            told=self.call_id, agent=self.agent, request=None if self.metadata is None else dict(self.metadata)
-        )
+        request = None if self.metadata is None else dict(self.metadata)
+        return _drop_none(told=self.call_id, agent=self.agent, request=request)
 
     def to_request_dict(self) -> dict[str, Any]:
         """Return the repeat request as the callback of `Calls.unseen` receives it."""
@@ -222,10 +215,8 @@ class TurnMark:
     """The id of the exclusive run that begins here."""
 
     def to_fields(self) -> dict[str, Any]:
-        fields = _drop_none(
-            agent=self.agent, after=self.previous_turn, declared=self.is_declared or None, bookmark=self.bookmark
-        )
-        fields |= _drop_none(adopts=self.adopted_call_ids or None, run=self.run_id)
+        fields = _drop_none(agent=self.agent, after=self.previous_turn, declared=self.is_declared or None)
+        fields |= _drop_none(bookmark=self.bookmark, adopts=self.adopted_call_ids or None, run=self.run_id)
         return {"ends" if self.is_end else "begins": self.turn, **fields}
 
     @classmethod
@@ -256,10 +247,8 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     parent_id = fields.get("outer")
     metadata = {name: value for name, value in fields.items() if name not in _RESERVED_FIELDS}
     if "call" in fields:
-        step, first_run, request_digest = fields.get("step"), fields.get("first"), fields.get("target")
-        return CallRequested(
-            fields["call"], fields["tool"], agent, parent_id, step, first_run, metadata, request_digest
-        )
+        step, first_run, digest = fields.get("step"), fields.get("first"), fields.get("target")
+        return CallRequested(fields["call"], fields["tool"], agent, parent_id, step, first_run, metadata, digest)
     if "awaited" in fields:
         expectations = fields.get("person", False), fields.get("not_done", False)
         return CallUnreported(fields["awaited"], fields["tool"], agent, parent_id, metadata, *expectations)
@@ -277,9 +266,6 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
 def conversation(name: str) -> Ledger[ConversationEntry]:
     """Return the ledger of a conversation's calls, rollbacks and turns. Accepts its name or its label."""
     return Ledger(f"conversation/{to_label(name)}", _parse_conversation_entry, min_keep_ms=CONVERSATION_KEEP_MS)
-
-
-# ---- Turn receipts ---------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,9 +299,6 @@ class TurnReceipt(MappedEntry):
 
 def receipts(agent: str, conversation_id: str) -> Ledger[TurnReceipt]:
     return Ledger(f"receipts/{agent}{to_label(conversation_id)}", TurnReceipt.from_fields)
-
-
-# ---- History additions -----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,9 +354,8 @@ class ClaimPosition:
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        return cls(
-            _parse_optional_ref(fields["below"]), tuple(CallRef(*ancestor) for ancestor in fields.get("under", ()))
-        )
+        previous = _parse_optional_ref(fields["below"])
+        return cls(previous, tuple(CallRef(*ancestor) for ancestor in fields.get("under", ())))
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,7 +408,7 @@ def tool_start(call_ref: CallRef) -> Ledger[StartEntry]:
     return Ledger(f"start/{call_ref}", StartEntry.from_fields, is_needed_for_undo=True)
 
 
-# ---- Undo leases -----------------------------------------------------------------------------------------------------
+# ---- Undo leases and rollbacks ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -452,9 +434,6 @@ class UndoLeaseEntry(MappedEntry):
 def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:
     """Return the ledger of the leases to undo a call. Append with an expected count."""
     return Ledger(f"undos/{call_ref}", UndoLeaseEntry.from_fields)
-
-
-# ---- Rollbacks -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,6 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 NOT_STARTED_PAYLOAD = b'{"not_started":true}'
-ASKS_FIELD = "asks"
-"""Set if the tool stopped to ask for input. Its next run reuses the nested calls made so far."""
 SAME_AS_FIELD = "same_as"
 """Holds the id of an earlier identical call. This call only waited for that call's result."""
 
@@ -14,6 +12,7 @@ SAME_AS_FIELD = "same_as"
 class NoEffectKind(Enum):
     NOT_STARTED = auto()
     INPUT_REQUIRED = auto()
+    """The tool stopped to ask for input. Its next run reuses the nested calls made so far."""
     DUPLICATE = auto()
     REFUSED = auto()
 

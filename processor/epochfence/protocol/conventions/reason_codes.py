@@ -91,5 +91,5 @@ def parse_safe_reason_code(event_id: str) -> str | None:
 
 def sanitize_detail(text: str) -> str:
     """Collapse the text to one printable line of at most MAX_DETAIL_CHARS."""
-    line = printable(" ".join(text[: 8 * MAX_DETAIL_CHARS].split()))
+    line = printable(" ".join(text[: 8 * MAX_DETAIL_CHARS].split()))  # the slice bounds the work on a huge text
     return line if len(line) <= MAX_DETAIL_CHARS else line[: MAX_DETAIL_CHARS - 1] + "…"

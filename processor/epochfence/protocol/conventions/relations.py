@@ -12,9 +12,15 @@ from urllib.parse import unquote
 
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 
-CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL = "conversation", "outer", "undoes"
-CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL = "~claims", "~key", "~key run", "~lineage"
-"""The number of claimed resources, the id of a key's first run, the run number, and the nested-call ledger to reuse."""
+CONVERSATION_LABEL = "conversation"
+PARENT_LABEL = "outer"
+UNDOES_LABEL = "undoes"
+CLAIMS_LABEL = "~claims"
+"""The number of resources that the call locks."""
+KEY_LABEL, KEY_RUN_LABEL = "~key", "~key run"
+"""For a call with a deduplication key: the id of the key's first run, and this run's number."""
+LINEAGE_LABEL = "~lineage"
+"""Names the ledger of nested calls to reuse."""
 ORDER_LABEL = "~order"
 """On undo calls: a serialized `Order`, which `audit verify` checks."""
 FINISH_LABEL = "~finish"
@@ -22,22 +28,8 @@ FINISH_LABEL = "~finish"
 SUCCESS_LABEL = "~success"
 """On undo calls: the `seq` of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
-RESERVED_LABELS = frozenset(
-    {
-        ORDER_LABEL,
-        CONVERSATION_LABEL,
-        PARENT_LABEL,
-        UNDOES_LABEL,
-        CLAIMS_LABEL,
-        KEY_LABEL,
-        KEY_RUN_LABEL,
-        LINEAGE_LABEL,
-        FINISH_LABEL,
-        SUCCESS_LABEL,
-        TRACE_ID,
-        SPAN_ID,
-    }
-)
+_INTERNAL_LABELS = (CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, ORDER_LABEL, FINISH_LABEL, SUCCESS_LABEL)
+RESERVED_LABELS = frozenset({CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL, TRACE_ID, SPAN_ID, *_INTERNAL_LABELS})
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """Names of the built-in tools, which are also the prefixes of their call_ids."""
 UNDO_PREFIX, LONG_UNDO_PREFIX = "undo/", "undo-sha256/"

@@ -45,9 +45,7 @@ QueueEntry = QueueJoined | QueueLeft
 
 
 def _parse_queue_entry(fields: Fields) -> QueueEntry:
-    if "joins" in fields:
-        return QueueJoined.from_fields(fields)
-    return QueueLeft.from_fields(fields)
+    return QueueJoined.from_fields(fields) if "joins" in fields else QueueLeft.from_fields(fields)
 
 
 def queue_ledger(resource: str) -> Ledger[QueueEntry]:

@@ -58,13 +58,13 @@ def parse_resolution(ok_decision: Decision) -> Resolution:
     operator_name, _, note = detail.partition(": ")
     if not keeps_effect(ok_decision):
         if code == ReasonCode.UNDONE_BY_HAND:
-            return Resolution(Closer.PERSON, False, operator_name, note)
-        return Resolution(Closer.UNDO, False)
+            return Resolution(Closer.PERSON, is_effect_kept=False, operator_name=operator_name, note=note)
+        return Resolution(Closer.UNDO, is_effect_kept=False)
     if code == ReasonCode.KEPT_BY_FENCE:
-        return Resolution(Closer.FENCE, True)
+        return Resolution(Closer.FENCE, is_effect_kept=True)
     if code == ReasonCode.KEPT:
-        return Resolution(Closer.PERSON, True, operator_name, note)
-    return Resolution(Closer.PERSON, True)
+        return Resolution(Closer.PERSON, is_effect_kept=True, operator_name=operator_name, note=note)
+    return Resolution(Closer.PERSON, is_effect_kept=True)
 
 
 def is_sent_by_operator(ok_decision: Decision) -> bool:
