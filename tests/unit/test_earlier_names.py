@@ -165,6 +165,29 @@ def test_a_module_that_has_stayed_has_its_earlier_names_too(name: str) -> None:
     assert not names & RENAMED_IN_PLACE[name].keys(), "the earlier name would replace a name that the module uses"
 
 
+LEGACY_ALIASES = {
+    "audit.archive": "Gap",
+    "audit.verify": "End",
+    "clients.connections.interface": "KnowsArchive KnowsRetention ListsCalls LooksBack ReadsNearby SkipsFinishedCalls",
+    "clients.function_runner": """End FunctionEnd FunctionOutcome NoEffect OfLoop Said ToolFunction ToolRun as_bytes
+        as_payload call_function end_of raise_if_ours run_tool warn_of_outcome""",
+    "clients.round_trip": "again_and_again pauses_s",
+    "engine.kafka.transactions": "AbortedError",
+    "engine.task": "Committed",
+    "log": "Log PrintableLines",
+    "operations.doctor_open_transactions": "Quota security_of",
+    "protocol.fold": "Answer",
+    "protocol.ledgers": "Ledger Said",
+    "protocol.partition": "Ended",
+}
+
+
+@pytest.mark.parametrize("path", LEGACY_ALIASES)
+def test_aliases_kept_for_earlier_releases_import_from_the_same_module(path: str) -> None:
+    module = import_module(f"epochfence.{path}")
+    assert [name for name in LEGACY_ALIASES[path].split() if not hasattr(module, name)] == []
+
+
 def test_tools_that_load_modules_get_along_with_earlier_names() -> None:
     code = """
 import importlib, importlib.machinery, importlib.resources, importlib.util, pickle, sys
