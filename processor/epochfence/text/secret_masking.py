@@ -87,6 +87,8 @@ def find_secrets_in_command(command: list[str]) -> list[str]:
 
 def mask_credentials(text: str) -> str:
     """Truncate an error message and mask the credentials that HTTP and database clients typically put in it."""
-    text = text[:_MAX_ERROR_CHARS]
+    if len(text) > _MAX_ERROR_CHARS:
+        # Truncation may remove the "@" by which a URL's password is recognised.
+        text = re.sub(r"://[^\s/@]+\Z", "://***", text[:_MAX_ERROR_CHARS])
     # Each group captures a prefix that stays visible, such as "password=".
     return _CREDENTIAL_IN_ERROR.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text)

@@ -89,6 +89,11 @@ def test_credentials_are_taken_out_of_an_error(text, shown):
     assert mask_credentials(text) == shown
 
 
+def test_a_url_password_is_masked_when_truncation_cuts_off_its_host():
+    text = "postgres://ada:s3cret".rjust(4_000) + "@db/shop"
+    assert mask_credentials(text).lstrip() == "postgres://***"
+
+
 # ---- closings and finishing -----------------------------------------------------------------------------------------
 
 
