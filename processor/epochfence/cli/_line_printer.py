@@ -1,4 +1,4 @@
-"""Line-oriented output for subcommands: aligned columns, wrapped text and JSON Lines.
+"""Line-oriented output for subcommands: aligned columns, wrapped text and tables.
 
 A rich `Table` needs all rows up front, whereas `LinePrinter` streams them, so it also works while tailing the log.
 Colours and wrapping apply only on a terminal. Widths are in terminal cells, where a CJK character counts as two.
@@ -17,9 +17,6 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from epochfence.cli._streams import print_json
-from epochfence.protocol.vocabulary import Status
-from epochfence.stories import State
 from epochfence.text.printable import printable
 
 MAX_LINE_WIDTH = 100
@@ -29,24 +26,6 @@ _MAX_ID_WIDTH = 80
 _MIN_TABLE_WIDTH = 72
 """Below this terminal width, table columns would be only a few characters wide."""
 _INDENT = "    "
-STATUS_STYLES = {
-    Status.INFLIGHT: "cyan",
-    Status.COMPENSATING: "yellow",
-    Status.COMMITTED: "green",
-    Status.CANCELLED: "dim",
-    Status.ESCALATED: "bold red",
-}
-UNSETTLED_STYLE = "bold red"
-STATE_STYLES = {
-    State.RUNNING: "cyan",
-    State.DONE: "green",
-    State.FAILED: "dim",
-    State.BEING_UNDONE: "yellow",
-    State.UNDONE: "blue",
-    State.KEPT: "magenta",
-    State.NEEDS_A_PERSON: "bold red",
-}
-STATE_WIDTH = max(map(len, State))
 
 
 class Cell(NamedTuple):
@@ -72,19 +51,17 @@ class LinePrinter:
 
     def fit_id_column(self, call_ids: Iterable[str]) -> None:
         """Widen the id column to fit a sample of ids. Call this before printing the header."""
-        self._id_width = max(
-            [_DEFAULT_ID_WIDTH, *(width for width in map(cell_len, call_ids) if width <= _MAX_ID_WIDTH)]
-        )
+        widths = [width for width in map(cell_len, call_ids) if width <= _MAX_ID_WIDTH]
+        self._id_width = max([_DEFAULT_ID_WIDTH, *widths])
 
     def print_row(self, cells: Iterable[Cell]) -> None:
         """Print a row with a space between its columns. On a narrow terminal it takes several lines."""
-        terminal_width = None
-        if self._console.is_terminal:
-            terminal_width = self._console.width
+        terminal_width = self._console.width if self._console.is_terminal else None
         cells = list(cells)
         line = format_row(cells, terminal_width, self._id_width)
         # Include the declared column widths, so that rows with short values are stacked like their neighbours.
-        if terminal_width is None or max(line.cell_len, sum(cell.width + 1 for cell in cells) - 1) <= terminal_width:
+        row_width = max(line.cell_len, sum(cell.width + 1 for cell in cells) - 1)
+        if terminal_width is None or row_width <= terminal_width:
             self.print_text(line)
             return
         for line in format_stacked_row(cells, terminal_width):
@@ -118,9 +95,11 @@ class LinePrinter:
             plain_console.print(table)
         sys.stdout.writelines(f"{line.rstrip()}\n" for line in captured.get().splitlines())
 
-    def print_json(self, line: bytes) -> None:
-        """Print one newline-terminated line of JSON."""
-        print_json(line)
+    def print_part(self, part: Table | Text | str) -> None:
+        if isinstance(part, Table):
+            self.print_table(part)
+        else:
+            self.print_text(part)
 
     def flush(self) -> None:
         sys.stdout.flush()
@@ -187,9 +166,7 @@ def get_output_width() -> int:
 def truncate(text: str, width: int) -> str:
     """Escape untrusted text and shorten it to `width`, with an ellipsis if it was cut."""
     escaped = printable(text)
-    if cell_len(escaped) <= width:
-        return escaped
-    return set_cell_size(escaped, width - 1) + "…"
+    return escaped if cell_len(escaped) <= width else set_cell_size(escaped, width - 1) + "…"
 
 
 def format_body_size(body: bytes | None) -> str:
@@ -210,9 +187,5 @@ def format_utc_time(timestamp_ms: int) -> str:
 
 
 def _pad_cell(cell: Cell) -> str:
-    padding = cell.width - cell_len(cell.text)
-    if padding <= 0:
-        return cell.text
-    if cell.align_right:
-        return " " * padding + cell.text
-    return cell.text + " " * padding
+    padding = " " * max(0, cell.width - cell_len(cell.text))
+    return padding + cell.text if cell.align_right else cell.text + padding

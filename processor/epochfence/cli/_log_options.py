@@ -6,7 +6,7 @@ The `open_*` functions return an `Archive`, the read-only interface to any log: 
 
 import logging
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -23,7 +23,6 @@ from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.discovery import format_log_options
 from epochfence.log.file.paths import is_file_address
 from epochfence.logger import configure_logs, configure_logs_lazily
-from epochfence.protocol.records import CallRecord
 from epochfence.settings import load_settings
 from epochfence.stories.commands import shell_quote
 from epochfence.stories.sentences import matches_tool_name
@@ -39,11 +38,7 @@ FromDir = Annotated[
 ]
 
 Since = Annotated[
-    str | None,
-    typer.Option(
-        metavar="TIME",
-        help=f"Start of the range, by the broker's clock: {TIME_FORMATS_HELP}.",
-    ),
+    str | None, typer.Option(metavar="TIME", help=f"Start of the range, by the broker's clock: {TIME_FORMATS_HELP}.")
 ]
 Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the range, in the same forms.")]
 
@@ -55,9 +50,7 @@ def parse_time_range(since: str | None, until: str | None) -> TimeRange:
 
 def _parse_time_option(option: str, text: str | None) -> int | None:
     try:
-        if text is None:
-            return None
-        return parse_time_ms(text)
+        return None if text is None else parse_time_ms(text)
     except UsageError as error:
         raise UsageError(f"{option}: {error}") from None
 
@@ -91,9 +84,7 @@ def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -
     # The config may give a file log as a path relative to the working directory.
     needs_location = is_overridden or is_file_address(address)
     config_option = f"--config {shell_quote(str(config_path.absolute()))}"
-    if needs_location:
-        return f"{config_option} {location_options}"
-    return config_option
+    return f"{config_option} {location_options}" if needs_location else config_option
 
 
 def require_tool(name: str, known_tools: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
@@ -127,17 +118,12 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
 
 
 def fetch_tools_without_undo(
-    records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None
-) -> set[str]:
-    """Return the tools of these calls that have no undo, or an empty set if the log is unreadable."""
-    calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
-    return fetch_tools_without_undo_for_calls(calls, bootstrap_servers, prefix)
-
-
-def fetch_tools_without_undo_for_calls(
     calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None
 ) -> set[str]:
-    """Like `fetch_tools_without_undo`, for (tool, call_id, any timestamp in the call's lifetime) tuples."""
+    """Return the tools of these calls that have no undo, or an empty set if the log is unreadable.
+
+    Each call is given as (tool, call_id, any timestamp in its lifetime).
+    """
     try:
         return find_tools_without_undo(open_live_log(bootstrap_servers, prefix), calls)
     except EpochfenceError:

@@ -20,14 +20,10 @@ BootstrapServers = Annotated[
 ]
 LogFile = Annotated[
     str | None,
-    typer.Option(
-        metavar="file:PATH",
-        help="Use a local file log instead of Kafka. Default: the setting `log`.",
-    ),
+    typer.Option(metavar="file:PATH", help="Use a local file log instead of Kafka. Default: the setting `log`."),
 ]
 Prefix = Annotated[
-    str | None,
-    typer.Option(metavar="PREFIX", help="Topic name prefix. Default: the setting `topic_prefix`."),
+    str | None, typer.Option(metavar="PREFIX", help="Topic name prefix. Default: the setting `topic_prefix`.")
 ]
 ToolOption = Annotated[
     str | None,

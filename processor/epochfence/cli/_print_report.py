@@ -5,6 +5,7 @@ The content comes from `audit/render/report_sections.py`, which also feeds the H
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import ceil
 from textwrap import wrap
 
 from rich import box
@@ -16,14 +17,8 @@ from epochfence.audit.render.report_sections import ReportSections, build_report
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
-from epochfence.cli._line_printer import (
-    MAX_LINE_WIDTH,
-    STATE_STYLES,
-    format_utc_time,
-    get_output_width,
-    no_wrap,
-    truncate,
-)
+from epochfence.cli._line_printer import MAX_LINE_WIDTH, format_utc_time, get_output_width, no_wrap, truncate
+from epochfence.cli._styles import STATE_STYLES
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 from epochfence.stories.commands import format_command
@@ -125,14 +120,12 @@ def _build_statistics_table(figures: Iterable[Figure]) -> Table:
 
 def _render_histogram(histogram: Buckets) -> Iterator[str]:
     buckets = list(histogram)
-    # Merge adjacent buckets until the sparkline fits. -(-a // b) is ceiling division.
-    buckets_per_column = -(-len(buckets) // max(1, get_output_width() - _SPARKLINE_LABELS_WIDTH))
-    yield f"from {format_utc_time(buckets[0].start_ms)}, {format_duration(buckets_per_column * histogram.width_ms)} for each column:"
+    # Merge `step` adjacent buckets into each column, so that the sparkline fits.
+    step = ceil(len(buckets) / max(1, get_output_width() - _SPARKLINE_LABELS_WIDTH))
+    yield f"from {format_utc_time(buckets[0].start_ms)}, {format_duration(step * histogram.width_ms)} for each column:"
     for name, verdicts in (("decisions", set(Verdict)), ("fences", {Verdict.FENCE}), ("rejections", {Verdict.REJECT})):
         counts = [sum(n for (verdict, _), n in bucket.counts.items() if verdict in verdicts) for bucket in buckets]
-        columns = [
-            sum(counts[start : start + buckets_per_column]) for start in range(0, len(counts), buckets_per_column)
-        ]
+        columns = [sum(counts[start : start + step]) for start in range(0, len(counts), step)]
         yield f"  {name:<10} {_format_sparkline(columns)}  at most {max(columns):,}"
 
 
@@ -140,7 +133,7 @@ def _format_sparkline(counts: Sequence[int]) -> str:
     highest = max(*counts, 1)
     max_level = len(_SPARKLINE_BARS) - 1
     # Round up, so that any non-zero count is visible.
-    return "".join(_SPARKLINE_BARS[-(-count * max_level // highest)] for count in counts)
+    return "".join(_SPARKLINE_BARS[ceil(count * max_level / highest)] for count in counts)
 
 
 def _build_count_table(counts: CountTable) -> Table:
@@ -161,9 +154,8 @@ def _render_call_list(call_list: CallList) -> Iterator[ReportPart]:
     table = _create_table(*_CALL_COLUMNS, *(column for column in call_list.columns if not column.is_wide))
     for call, cells in call_list.rows:
         narrow_cells = (cell for cell, column in zip(cells, call_list.columns, strict=True) if not column.is_wide)
-        table.add_row(
-            printable(call.call_id), truncate(call.tool or "", _TOOL_WIDTH), str(call.partition), *narrow_cells
-        )
+        tool = truncate(call.tool or "", _TOOL_WIDTH)
+        table.add_row(printable(call.call_id), tool, str(call.partition), *narrow_cells)
     yield table
 
 

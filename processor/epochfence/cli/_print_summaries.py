@@ -1,6 +1,5 @@
 """Terminal rendering of call summaries (`Story`) for `audit find`, `audit conversation` and `audit timeline`."""
 
-import json
 import sys
 from collections.abc import Iterable, Iterator
 from shutil import get_terminal_size
@@ -9,7 +8,9 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from epochfence.audit.render.sections import FieldKind, iter_summary_fields
-from epochfence.cli._line_printer import STATE_STYLES, LinePrinter, format_utc_time, no_wrap, truncate
+from epochfence.cli._line_printer import LinePrinter, format_utc_time, no_wrap, truncate
+from epochfence.cli._streams import print_json
+from epochfence.cli._styles import STATE_STYLES
 from epochfence.stories import Story
 from epochfence.stories.bodies import format_body
 from epochfence.stories.commands import suggest_commands
@@ -28,18 +29,13 @@ def print_summaries(
     for summary in summaries:
         summary.log_options = log_options
         if as_json:
-            printer.print_json(
-                json.dumps({"type": "story", **summary.to_json(bodies=True)}, ensure_ascii=False).encode() + b"\n"
-            )
+            print_json({"type": "story", **summary.to_json(bodies=True)})
             continue
         heading = Text(f"{format_utc_time(summary.began_ms)}  ").append(summary.headline, STATE_STYLES[summary.state])
         for line in (heading, Text(f"  {summary.sentence}"), _render_field("call", summary.call_id)):
             printer.print_text(line)
-        for line in (
-            *render_fields(summary, show_conversation=show_conversation),
-            *render_suggested_commands(summary),
-            Text(""),
-        ):
+        fields = render_fields(summary, show_conversation=show_conversation)
+        for line in (*fields, *render_suggested_commands(summary), Text("")):
             printer.print_text(line)
 
 

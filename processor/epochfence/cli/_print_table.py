@@ -11,19 +11,9 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
-from epochfence.cli._line_printer import (
-    MAX_LINE_WIDTH,
-    STATE_STYLES,
-    STATE_WIDTH,
-    STATUS_STYLES,
-    UNSETTLED_STYLE,
-    Cell,
-    LinePrinter,
-    format_body_size,
-    format_utc_time,
-    truncate,
-)
-from epochfence.cli._streams import notify
+from epochfence.cli._line_printer import MAX_LINE_WIDTH, Cell, LinePrinter, format_body_size, format_utc_time, truncate
+from epochfence.cli._streams import notify, print_json_line
+from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE
 from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
 from epochfence.operations.table_listing import UndoStates, get_outcome
 from epochfence.protocol.records import CallRecord
@@ -38,7 +28,8 @@ _CALL_WIDTH = 24
 _STATUS_WIDTH = 15
 _COMMITTED_WIDTH = 18
 _ALERT_WIDTH = 9
-
+_LABEL_WIDTH = 22
+_BODY_FIELDS = frozenset({"arguments", "evidence"})
 _ID_SAMPLE_SIZE = 100
 """How many call ids to measure when sizing the id column."""
 
@@ -61,7 +52,7 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
         for record in partition.calls():
             call = LocatedCall(partition.partition_id, record)
             if as_json:
-                printer.print_json(encode_call_json(call, undos))
+                print_json_line(encode_call_json(call, undos))
                 continue
             printer.print_row(build_call_row(call, undos))
             status_counts[to_status_key(record)] += 1
@@ -78,8 +69,8 @@ def _describe_position(partition: TablePartition) -> str:
         return f"{partition.partition_id}: {partition.checkpoint.seq}"
     if partition.has_calls:
         notify(
-            f"the table of partition {partition.partition_id} has no checkpoint: a processor is building it again, and calls "
-            "may be missing"
+            f"the table of partition {partition.partition_id} has no checkpoint: a processor is building it again, "
+            "and calls may be missing"
         )
         return f"{partition.partition_id}: being rebuilt"
     return f"{partition.partition_id}: nothing decided"
@@ -143,22 +134,14 @@ def _format_alert(record: CallRecord) -> str:
     return "FLAGGED" if record.has_flagged_effect else ""
 
 
-_BODY_FIELDS = frozenset({"arguments", "evidence"})
-_LABEL_WIDTH = 22
-
-
 def print_call(printer: LinePrinter, call: LocatedCall, undos: UndoStates) -> None:
     """Print a call's record, one field per line."""
     state = get_outcome(call.record, undos)
     printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))
     printer.print_row(_build_field_row("partition", str(call.partition)))
-    values = to_json(call.record)
-    for name, value in values.items():
-        printer.print_row(
-            _build_field_row(
-                name, _format_field_value(name, value, getattr(call.record, name)), _get_field_style(name, call.record)
-            )
-        )
+    for name, value in to_json(call.record).items():
+        text = _format_field_value(name, value, getattr(call.record, name))
+        printer.print_row(_build_field_row(name, text, _get_field_style(name, call.record)))
 
 
 def _build_field_row(name: str, text: str, style: str = "") -> list[Cell]:

@@ -13,16 +13,9 @@ from rich.text import Text
 from epochfence.audit.render.messages import format_dispatch
 from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
-from epochfence.cli._line_printer import (
-    STATE_STYLES,
-    STATUS_STYLES,
-    UNSETTLED_STYLE,
-    format_utc_time,
-    get_output_width,
-    truncate,
-)
+from epochfence.cli._line_printer import format_utc_time, get_output_width, truncate
 from epochfence.cli._print_summaries import render_fields, render_suggested_commands
-from epochfence.cli.decisions import VERDICT_STYLES
+from epochfence.cli._styles import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, VERDICT_STYLES
 from epochfence.protocol.vocabulary import Status
 from epochfence.text.printable import printable
 
@@ -41,13 +34,11 @@ def render_timeline(timeline: Timeline) -> Iterator[Text]:
         yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
     latest = timeline.standing
     status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
-    unsettled = ""
-    if latest is not None and latest.unsettled:
-        unsettled = ", unsettled"
+    unsettled = ", unsettled" if latest is not None and latest.unsettled else ""
     # Users copy the id, so never truncate it.
     call_label = f"call {printable(timeline.call_id)}"
     details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
-    fits_one_line = cell_len(call_label) + 2 + cell_len(details) <= get_output_width()
+    fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
     for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
         yield Text(f"in part: {limitation}")
@@ -61,12 +52,8 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
     decision = row.moment.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    source = ""
-    if event.source:
-        source = f", calls itself {truncate(event.source, _MAX_SENDER_WIDTH)}"
-    missing_text = ""
-    if event.lost is not None:
-        missing_text = f"; its record is not shown: {event.lost}"
+    source = f", calls itself {truncate(event.source, _MAX_SENDER_WIDTH)}" if event.source else ""
+    missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
     yield from _render_field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{missing_text}")
     if event.remark:
         yield from _render_field("remark", event.remark)

@@ -21,7 +21,7 @@ from epochfence.audit.render.messages import format_manual_undo_advice, format_o
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
 from epochfence.cli._print_table import build_call_row, build_header, encode_call_json
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json_line
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.reading.epoch_table import LocatedCall
@@ -70,10 +70,8 @@ async def resolve_many(
     log_args = request.bootstrap_servers, request.prefix
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {get_user_name()}")
-        time_window = call_filter.time_range
-        unresolved = await operator.standing(
-            tool=call_filter.tool, since_ms=time_window.since_ms, until_ms=time_window.until_ms
-        )
+        window = call_filter.time_range
+        unresolved = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
         if call_filter.tool is not None and not unresolved:
             require_tool(call_filter.tool, (), *log_args)
         selection = select_calls(open_live_log(*log_args), unresolved, call_filter, review_token)
@@ -117,7 +115,7 @@ async def _apply_resolution(
         decision = committed.decision
         state_counts[state_after(decision)] += 1
         if request.as_json:
-            printer.print_json(encode_decision_line(decision))
+            print_json_line(encode_decision_line(decision))
         else:
             printer.print_text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
 
@@ -126,8 +124,9 @@ async def _apply_resolution(
         return await resolver.resolve_all(records, tools_without_undo, _create_progress_printer(len(records)))
     except asyncio.CancelledError:
         notify(
-            f"interrupted: at least {state_counts[target_state]:,} of {len(records):,} calls are {target_state}. Requests that were already "
-            "sent still take effect, also for calls that are not shown. This dry run lists the calls that are left:"
+            f"interrupted: at least {state_counts[target_state]:,} of {len(records):,} calls are {target_state}. "
+            "Requests that were already sent still take effect, also for calls that are not shown. "
+            "This dry run lists the calls that are left:"
         )
         notify(dry_run_command)
         raise
@@ -160,9 +159,8 @@ def _format_ids(ids: Sequence[str]) -> str:
 
 def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
     """Judge each tool by its newest call, since an undo may have been added after the older ones."""
-    newest_by_tool = {
-        call.record.tool: call.summary for call in sorted(calls, key=lambda call: call.record.opened_at_ms)
-    }
+    oldest_first = sorted(calls, key=lambda call: call.record.opened_at_ms)
+    newest_by_tool = {call.record.tool: call.summary for call in oldest_first}
     return {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
 
 
@@ -187,8 +185,8 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
         )
     if selection.unmatched_ids:
         yield f"left out, because not escalated or excluded by another option: {_format_ids(selection.unmatched_ids)}"
-    if selection.unreviewed_count:
-        yield f"left out, because escalated or changed after the review: {selection.unreviewed_count:,}. Repeat the dry run"
+    if unreviewed := selection.unreviewed_count:
+        yield f"left out, because escalated or changed after the review: {unreviewed:,}. Repeat the dry run"
     if selection.missing_count:
         yield (
             f"reviewed, but closed or changed since: {selection.missing_count:,}. "
@@ -254,7 +252,7 @@ def _print_dry_run(
     calls = selection.calls
     if request.as_json:
         for call in calls:
-            printer.print_json(encode_call_json(LocatedCall(call.partition, call.record)))
+            print_json_line(encode_call_json(LocatedCall(call.partition, call.record)))
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
     else:
@@ -262,13 +260,13 @@ def _print_dry_run(
     print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
         print_message(line)
-    if not any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls):
+    can_resolve_any = any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls)
+    if not can_resolve_any:
         return
     if request.resolution is ResolveAction.UNDO_AGAIN:
         print_message("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
-    print_message(
-        f"nothing was changed. This command {_APPLY_DESCRIPTIONS[request.resolution]}, and touches no other call:"
-    )
+    action = _APPLY_DESCRIPTIONS[request.resolution]
+    print_message(f"nothing was changed. This command {action}, and touches no other call:")
     if request.as_json:
         notify(command)
     else:

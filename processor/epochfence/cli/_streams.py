@@ -110,9 +110,8 @@ def _reserve_standard_descriptors() -> None:
 def _wrap_stream(stream: Any, descriptor: int, policy: WriteErrorPolicy) -> io.TextIOWrapper:
     line_buffered = getattr(stream, "line_buffering", False) or getattr(stream, "write_through", False)
     buffer = io.BufferedWriter(_RawOutput(descriptor, policy))
-    return io.TextIOWrapper(
-        buffer, getattr(stream, "encoding", "utf-8"), _ENCODING_ERROR_HANDLER, line_buffering=line_buffered
-    )
+    encoding = getattr(stream, "encoding", "utf-8")
+    return io.TextIOWrapper(buffer, encoding, _ENCODING_ERROR_HANDLER, line_buffering=line_buffered)
 
 
 def _replace_unencodable(error: UnicodeError) -> tuple[str, int]:
@@ -135,9 +134,7 @@ def flush_output() -> EpochfenceError | None:
     except EpochfenceError as error:
         return error
     output = _get_raw_stdout()
-    if output is not None and output.policy is not WriteErrorPolicy.IGNORE:
-        return output.failure
-    return None
+    return output.failure if output is not None and output.policy is not WriteErrorPolicy.IGNORE else None
 
 
 def raise_if_pipe_closed() -> None:
@@ -152,9 +149,7 @@ def raise_if_pipe_closed() -> None:
 
 def _get_raw_stdout() -> _RawOutput | None:
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    if not isinstance(raw, _RawOutput):
-        return None
-    return raw
+    return raw if isinstance(raw, _RawOutput) else None
 
 
 def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
@@ -163,9 +158,7 @@ def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[by
     While `is_busy()` is true, the iterator yields None instead of blocking.
     """
     try:
-        descriptor = 0
-        if sys.stdin is not None:
-            descriptor = sys.stdin.fileno()
+        descriptor = 0 if sys.stdin is None else sys.stdin.fileno()
     except (AttributeError, OSError):
         # sys.stdin was replaced by an object without a file descriptor.
         return iter_lines(sys.stdin.buffer)
@@ -177,7 +170,11 @@ def notify(line: str) -> None:
     print(f"epochfence: {printable(line)}", file=sys.stderr, flush=True)
 
 
-def print_json(line: bytes) -> None:
+def print_json(value: object, *, ensure_ascii: bool = False) -> None:
+    print_json_line(json.dumps(value, ensure_ascii=ensure_ascii).encode() + b"\n")
+
+
+def print_json_line(line: bytes) -> None:
     """Print one newline-terminated line of JSON. Pipes always get UTF-8; terminals get control characters escaped."""
     is_utf_8 = _is_utf_8(sys.stdout.encoding)
     if sys.stdout.isatty():

@@ -1,7 +1,7 @@
 """`epochfence archive`: moves old records from the log into a directory.
 
 The archivers in `operations` do the work and return an `ArchiveResult`, which is also the plan of a dry run. Its
-`kept` field lists unfinished calls that stay in the log, and `blocked_by` those that also block archiving other records.
+`open_call_ids` are unfinished calls that stay in the log. Those in `blocked_by` also keep other records there.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,6 @@ _HOUR_MS = 3_600_000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("archive", epilog="Example: epochfence archive old-calls --older-than 90d --apply")(archive)
 
 
@@ -51,8 +50,7 @@ def archive(
     journal: Annotated[
         list[Path] | None,
         typer.Option(
-            metavar="FILE",
-            help="With --without-bodies: also erase old results from this journal. Repeatable.",
+            metavar="FILE", help="With --without-bodies: also erase old results from this journal. Repeatable."
         ),
     ] = None,
     trust_clock: Annotated[
@@ -90,37 +88,30 @@ def archive(
             file_archiver = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
             stack.enter_context(closing(file_archiver))
             send_command = make_command_sender(path, settings, file_archiver.read_parameters())
-            result = (
-                file_archiver.run(send_command, now_ms, progress, without_bodies=without_bodies)
-                if apply
-                else file_archiver.plan(now_ms)
-            )
+            if apply:
+                result = file_archiver.run(send_command, now_ms, progress, without_bodies=without_bodies)
+            else:
+                result = file_archiver.plan(now_ms)
         else:
             cluster_archiver = ClusterArchiver(settings, address, directory, older_than_ms)
-            result = (
-                cluster_archiver.run(now_ms, progress, without_bodies=without_bodies)
-                if apply
-                else cluster_archiver.plan(now_ms)
-            )
+            if apply:
+                result = cluster_archiver.run(now_ms, progress, without_bodies=without_bodies)
+            else:
+                result = cluster_archiver.plan(now_ms)
         for open_journal in journals:
             open_journal.erase_bodies(result.cutoff_ms)
-    lines = [*_format_summary(result, directory, is_applied=apply, without_bodies=without_bodies)]
-    for line in (
-        *lines,
-        *_explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file_address(address)),
-    ):
+    summary = _format_summary(result, directory, is_applied=apply, without_bodies=without_bodies)
+    reasons = _explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file_address(address))
+    for line in (*summary, *reasons):
         typer.echo(printable(line))
-    is_partial = (
-        result.blocked_by
-        or result.unexpired_count
-        or result.clock_jump_ms > _HOUR_MS
-        or (without_bodies and result.open_call_ids)
-    )
+    bodies_remain = without_bodies and result.open_call_ids
+    is_partial = result.blocked_by or result.unexpired_count or result.clock_jump_ms > _HOUR_MS or bodies_remain
     raise typer.Exit(code=1 if is_partial else 0)
 
 
 def _format_summary(result: ArchiveResult, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
-    description = f"{result.decision_count:,} decisions and their events from before {format_timestamp(max(0, result.cutoff_ms))} in {directory}"
+    cutoff = format_timestamp(max(0, result.cutoff_ms))
+    description = f"{result.decision_count:,} decisions and their events from before {cutoff} in {directory}"
     if is_applied:
         yield f"archived {description}"
     else:
@@ -129,15 +120,16 @@ def _format_summary(result: ArchiveResult, directory: Path, *, is_applied: bool,
         erased = "erased" if is_applied else "it would erase for ever"
         yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"
     if result.size_bytes is not None:
-        yield f"the log had {result.size_bytes[0]:,} bytes, and has {result.size_bytes[1]:,}"
+        before, after = result.size_bytes
+        yield f"the log had {before:,} bytes, and has {after:,}"
 
 
 def _explain_retained_calls(result: ArchiveResult, requested_cutoff_ms: int, *, is_file_log: bool) -> Iterator[str]:
     """Yield the reasons why calls past the cutoff remain in the log, with remedies."""
     if result.open_call_ids:
         yield (
-            f"{len(result.open_call_ids):,} old calls stay with their bodies, because they are open or need a person, first "
-            f"{result.open_call_ids[0]!r}: `epochfence doctor` says what to do"
+            f"{len(result.open_call_ids):,} old calls stay with their bodies, because they are open or need a "
+            f"person, first {result.open_call_ids[0]!r}: `epochfence doctor` says what to do"
         )
     if result.clock_jump_ms > _HOUR_MS:
         yield (
@@ -148,19 +140,20 @@ def _explain_retained_calls(result: ArchiveResult, requested_cutoff_ms: int, *, 
     elif result.blocked_by and is_file_log:
         yield (
             f"later calls stay, because {len(result.blocked_by):,} old calls need a person or an undo, first "
-            f"{result.blocked_by[0]!r}: "
-            "`epochfence doctor` says what to do"
+            f"{result.blocked_by[0]!r}: `epochfence doctor` says what to do"
         )
     elif result.blocked_by:
         yield (
-            f"some old calls stay with their bodies, because the processor remembers {len(result.blocked_by):,} earlier "
-            f"calls or ledgers of their partitions, such as {result.blocked_by[0]!r}. These are open, need a person, are "
-            "still in use, or are within retention_ms. `epochfence doctor` lists the calls that need a person"
+            f"some old calls stay with their bodies, because the processor remembers {len(result.blocked_by):,} "
+            f"earlier calls or ledgers of their partitions, such as {result.blocked_by[0]!r}. These are open, need a "
+            "person, are still in use, or are within retention_ms. "
+            "`epochfence doctor` lists the calls that need a person"
         )
     elif result.unexpired_count:
         yield (
-            f"{result.unexpired_count:,} old calls stay until a younger one is old enough. That call came within ten minutes "
-            "after a restart of the machine or a jump of its clock, so the log has dated it like the old ones"
+            f"{result.unexpired_count:,} old calls stay until a younger one is old enough. That call came within "
+            "ten minutes after a restart of the machine or a jump of its clock, "
+            "so the log has dated it like the old ones"
         )
     elif result.cutoff_ms < requested_cutoff_ms - _HOUR_MS:
         yield "the time is earlier than --older-than, because retention_ms is longer, or two clocks differ"

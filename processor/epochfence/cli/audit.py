@@ -1,4 +1,4 @@
-"""`epochfence audit`: the group of read-only subcommands, each defined in an `_audit_*` module."""
+"""`epochfence audit`: the group of read-only subcommands, which are defined in `audit_commands`."""
 
 import typer
 
@@ -6,13 +6,7 @@ from epochfence.cli.audit_commands import export, find, rejected, report, timeli
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     audit = typer.Typer(no_args_is_help=True, help="Verify the log, and find out what happened. Read-only.")
-    find.register(audit)
-    verify.register(audit)
-    timeline.register(audit)
-    report.register(audit)
-    rejected.register(audit)
-    what_if.register(audit)
-    export.register(audit)
+    for module in (find, verify, timeline, report, rejected, what_if, export):
+        module.register(audit)
     app.add_typer(audit, name="audit")

@@ -28,7 +28,6 @@ Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.add_typer(broker, name="broker")
 
 
@@ -52,14 +51,11 @@ def start(
     --secure writes a settings file for each role and for `superuser`. Pass one to other subcommands with --config.
     """
     local_broker = LocalBroker(directory)
-    running = local_broker.start(
-        progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=tuple(ROLES)
-    )
+    roles = tuple(ROLES)
+    running = local_broker.start(progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=roles)
     # Only a secure broker has a directory of client configs, and needs ACLs.
     if running.clients is not None:
-        apply_grants(
-            local_broker.admin(), build_grants(parse_principals(tuple(ROLES), ()), load_settings().topic_prefix)
-        )
+        apply_grants(local_broker.admin(), build_grants(parse_principals(roles, ()), load_settings().topic_prefix))
     _print_status(running, as_json)
 
 

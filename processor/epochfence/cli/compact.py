@@ -13,7 +13,6 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("compact", epilog="Example: epochfence compact --log file:agent.epochfence")(compact)
 
 

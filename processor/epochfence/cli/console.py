@@ -18,12 +18,11 @@ from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, format_install_command
 
-_ADDRESS_PATTERN = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})")
-"""Matches `host:port`, `[ipv6]:port` or `port`. The groups are host, IPv6 address and port."""
+_ADDRESS_PATTERN = re.compile(r"(?:(?P<host>[A-Za-z0-9.-]+):|\[(?P<ipv6>[0-9a-fA-F:.]+)\]:)?(?P<port>[0-9]{1,5})")
+"""Matches `host:port`, `[ipv6]:port` or `port`."""
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("console", epilog="Example: epochfence console --last 7d")(console)
 
 
@@ -52,13 +51,13 @@ def console(
         raise UsageError(f"the console needs {error.name}: {format_install_command('console')}") from None
     set_write_error_policy(WriteErrorPolicy.IGNORE)
     address = _ADDRESS_PATTERN.fullmatch(listen.strip())
-    if address is None or int(address[3]) > 65_535:
+    if address is None or int(address["port"]) > 65_535:
         raise UsageError(f"--listen {listen!r:.80} is no address: write it as 127.0.0.1:9470")
-    host = address[1] or address[2] or "127.0.0.1"
+    host = address["host"] or address["ipv6"] or "127.0.0.1"
     access = AccessRules(host, os.environ.get(TOKEN_VARIABLE))
     window_ms = parse_duration_ms(last)
     open_log = partial(open_live_log, bootstrap_servers, prefix)
-    with _open_listener(host, int(address[3])) as listener, LogFollower(open_log, window_ms) as follower:
+    with _open_listener(host, int(address["port"])) as listener, LogFollower(open_log, window_ms) as follower:
         pages = PageRenderer(follower, format_portable_options(bootstrap_servers, prefix))
         # Render once, so that the templates are compiled before the first request.
         pages.render_dashboard({})

@@ -11,39 +11,23 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import find_log
-from epochfence.cli._line_printer import (
-    STATE_STYLES,
-    STATE_WIDTH,
-    STATUS_STYLES,
-    UNSETTLED_STYLE,
-    Cell,
-    LinePrinter,
-    format_body_size,
-    format_utc_time,
-)
+from epochfence.cli._line_printer import Cell, LinePrinter, format_body_size, format_utc_time
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix, ToolOption
-from epochfence.cli._streams import notify, raise_if_pipe_closed
+from epochfence.cli._streams import notify, print_json_line, raise_if_pipe_closed
+from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE, VERDICT_STYLES
 from epochfence.clients.reading.listing import ReaderPosition, list_decisions
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import configure_logs
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
+from epochfence.protocol.vocabulary import EventType, Reason, Status
 from epochfence.settings import load_settings
 from epochfence.stories import state_after
 from epochfence.stories.sentences import describe_orphan, matches_tool_name
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line
 
-VERDICT_STYLES = {
-    Verdict.OPEN: "cyan",
-    Verdict.FENCE: "yellow",
-    Verdict.COMMIT: "bold green",
-    Verdict.REJECT: "red",
-    Verdict.SETTLE: "green",
-    Verdict.ESCALATE: "bold red",
-}
 _PARTITION_WIDTH = 3
 _SEQ_WIDTH = 6
 _CALL_WIDTH = 12
@@ -55,7 +39,6 @@ _TIME_WIDTH = 23
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("decisions", epilog="Example: epochfence decisions --call 7 --follow")(decisions)
 
 
@@ -75,8 +58,7 @@ def decisions(
     partition: PartitionOption = None,
     limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after N decisions.")] = None,
     as_json: Annotated[
-        bool,
-        typer.Option("--json", help="Print each decision as one line of JSON, with arguments and payloads."),
+        bool, typer.Option("--json", help="Print each decision as one line of JSON, with arguments and payloads.")
     ] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
@@ -103,9 +85,7 @@ def decisions(
         raise UsageError("--from-now needs --follow")
     if after is not None and (since is not None or not from_beginning):
         raise UsageError("--after, --since and --from-now each say where to begin: give one of them")
-    position = None
-    if follow or after is not None:
-        position = ReaderPosition(after)
+    position = ReaderPosition(after) if follow or after is not None else None
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     configure_logs()
@@ -134,7 +114,9 @@ def decisions(
         stop=should_stop,
         notify=notify,
     )
-    if _print_decisions(islice(_filter_by_tool(stream, tool), limit), as_json, follow, position) or follow:
+    selected = islice(_filter_by_tool(stream, tool), limit)
+    printed_any = _print_decisions(selected, as_json=as_json, flush=follow, position=position)
+    if printed_any or follow:
         return
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
@@ -160,10 +142,8 @@ def _fetch_start_offsets(since: str | None, bootstrap_servers: str | None, prefi
 
     since_ms = parse_time_range(since, None).since_ms or 0
     log = open_live_log(bootstrap_servers, prefix)
-    return {
-        partition: fetch_offset_for_time(log.partition(partition), log.facts.decisions_topic, since_ms)
-        for partition in log.partitions
-    }
+    topic = log.facts.decisions_topic
+    return {partition: fetch_offset_for_time(log.partition(partition), topic, since_ms) for partition in log.partitions}
 
 
 def _filter_by_tool(stream: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
@@ -184,7 +164,7 @@ def _print_decisions(
         if as_json:
             line = encode_decision_line(committed.decision)
             # Splice the resume position in before the closing brace and newline.
-            printer.print_json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
+            print_json_line(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
         else:
             if count == 1:
                 printer.fit_id_column([committed.decision.call_id])
@@ -226,7 +206,7 @@ def build_decision_row(committed: CommittedDecision) -> list[Cell]:
         Cell(printable(decision.call_id), _CALL_WIDTH, is_id=True),
         Cell(_format_event(decision), _EVENT_WIDTH),
         Cell(_format_verdict(decision), _VERDICT_WIDTH, style),
-        Cell(*_format_status(decision)),
+        _build_status_cell(decision),
         Cell(_format_dispatch(decision), _DISPATCH_WIDTH),
         Cell(format_utc_time(committed.timestamp_ms).removesuffix(" UTC"), _TIME_WIDTH),
         Cell(state or "", STATE_WIDTH, STATE_STYLES[state] if state else ""),
@@ -251,17 +231,14 @@ def _format_event(decision: Decision) -> str:
 
 
 def _format_verdict(decision: Decision) -> str:
-    if decision.reason is Reason.NONE:
-        return str(decision.verdict)
-    return f"{decision.verdict} {decision.reason}"
+    return str(decision.verdict) if decision.reason is Reason.NONE else f"{decision.verdict} {decision.reason}"
 
 
-def _format_status(decision: Decision) -> tuple[str, int, str]:
-    """Return the status cell's text, width and style."""
+def _build_status_cell(decision: Decision) -> Cell:
     status = decision.status
     if status is None:
-        return "-", _STATUS_WIDTH, ""
-    return f"{decision.live_epoch:>2} {status}", _STATUS_WIDTH, STATUS_STYLES.get(Status(status), "")
+        return Cell("-", _STATUS_WIDTH)
+    return Cell(f"{decision.live_epoch:>2} {status}", _STATUS_WIDTH, STATUS_STYLES.get(Status(status), ""))
 
 
 def _format_dispatch(decision: Decision) -> str:

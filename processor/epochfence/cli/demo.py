@@ -11,7 +11,6 @@ from epochfence.settings import load_settings
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("demo", epilog="Example: epochfence demo --keep")(demo)
 
 
@@ -36,5 +35,5 @@ def demo(
         exit_code = run_demo(load_settings(bootstrap_servers=bootstrap_servers), keep=keep, as_json=as_json)
     except Interrupted as interrupted:
         typer.echo("epochfence: interrupted. The demo has stopped everything that it started", err=True)
-        exit_code = 128 + interrupted.signum
+        exit_code = 128 + interrupted.signum  # the shell convention for an exit by signal
     raise typer.Exit(exit_code)

@@ -15,7 +15,6 @@ from epochfence.text.printable import printable, printable_json
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("doctor", epilog="Example: epochfence doctor --json")(doctor)
 
 

@@ -26,7 +26,6 @@ _PROMISES_HELP = "; ".join(f"{promise}: {text}" for promise, text in PROMISE_DES
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("explore", epilog="Example: epochfence explore --break final --trace counterexample.jsonl")(explore)
 
 
@@ -35,8 +34,7 @@ def explore(
         str, typer.Option(metavar="POLICY", help="Policy of the call: COMPENSATE or REPLAY.")
     ] = "COMPENSATE",
     orphans: Annotated[
-        str,
-        typer.Option(metavar="ORPHANS", help="REPORT if no effect can follow an undo, else COMPENSATE."),
+        str, typer.Option(metavar="ORPHANS", help="REPORT if no effect can follow an undo, else COMPENSATE.")
     ] = "REPORT",
     idempotent: Annotated[bool, typer.Option("--idempotent", help="Let the tool run twice for one dispatch.")] = False,
     epochs: Annotated[int, typer.Option(min=2, max=8, metavar="N", help="Field `max_epochs` of the call.")] = 3,
@@ -94,10 +92,20 @@ def explore(
     if seal:
         _validate_seal_options(context)
         _run_seal(states, json_output)
-    settings = _build_settings(policy, orphans, idempotent, epochs, duplicates, deliveries, hostile, broken_promise)
+    _validate_choices(policy, orphans, broken_promise)
+    settings = ExplorationSettings(
+        policy=Policy(policy),
+        orphans=Orphans(orphans),
+        idempotent=idempotent,
+        epochs=epochs,
+        duplicates=duplicates,
+        deliveries=deliveries,
+        hostile=hostile,
+        broken=None if broken_promise is None else Promise(broken_promise),
+    )
+    _validate_broken_promise(settings)
     if two_calls:
         _run_two_calls(settings, steps, states, json_output)
-        return
     result = Explorer(settings).run(steps, states)
     if result.counterexample is not None:
         _write_if_requested(trace, b"".join(line + b"\n" for line in to_trace_lines(result.counterexample)))
@@ -113,56 +121,33 @@ def _validate_seal_options(context: typer.Context) -> None:
             raise UsageError(f"{option.opts[0]} has no effect with --seal: leave it out")
 
 
-def _build_settings(
-    policy: str,
-    orphans: str,
-    idempotent: bool,
-    epochs: int,
-    duplicates: int,
-    deliveries: int,
-    hostile: int,
-    broken_promise: str | None,
-) -> ExplorationSettings:
+def _validate_choices(policy: str, orphans: str, broken_promise: str | None) -> None:
     if policy not in (Policy.COMPENSATE, Policy.REPLAY):
         raise UsageError(f"there is no policy {policy!r}: give COMPENSATE or REPLAY")
     if orphans not in (Orphans.REPORT, Orphans.COMPENSATE):
         raise UsageError(f"--orphans cannot be {orphans!r}: give REPORT or COMPENSATE")
     if broken_promise is not None and broken_promise not in list(Promise):
         raise UsageError(f"there is no promise {broken_promise!r}. Promises: {', '.join(Promise)}")
-    settings = ExplorationSettings(
-        policy=Policy(policy),
-        orphans=Orphans(orphans),
-        idempotent=idempotent,
-        epochs=epochs,
-        duplicates=duplicates,
-        deliveries=deliveries,
-        hostile=hostile,
-        broken=None if broken_promise is None else Promise(broken_promise),
-    )
-    if settings.broken is not None and settings.broken not in settings.required_promises():
+
+
+def _validate_broken_promise(settings: ExplorationSettings) -> None:
+    promise = settings.broken
+    if promise is not None and promise not in settings.required_promises():
         required = ", ".join(settings.required_promises())
-        raise UsageError(
-            f"with these options the protocol does not need the promise {broken_promise}. It needs: {required}"
-        )
-    return settings
+        raise UsageError(f"with these options the protocol does not need the promise {promise}. It needs: {required}")
 
 
-def _run_two_calls(settings: ExplorationSettings, max_steps: int | None, max_states: int, json_output: bool) -> None:
-    result = explore_two_calls(settings, max_steps, max_states)
+def _run_two_calls(settings: ExplorationSettings, steps: int | None, max_states: int, json_output: bool) -> NoReturn:
+    result = explore_two_calls(settings, steps, max_states)
     if json_output:
         typer.echo(json.dumps({**asdict(result), "seconds": round(result.seconds, 3)}))
     else:
         coverage = "every state within the bounds" if result.complete else "cut off by a bound"
+        verdict = "OK: neither call touches the other" if result.broken is None else f"FAIL: {result.broken}"
         typer.echo(
-            "\n".join(
-                (
-                    f"EXPLORE two calls, states={result.states} depth={result.depth}: {coverage}",
-                    f"pairs of the states of one call={result.expected} time={result.seconds:.1f} s",
-                    "PROPERTY OK: neither call touches the other"
-                    if result.broken is None
-                    else f"PROPERTY FAIL: {result.broken}",
-                )
-            )
+            f"EXPLORE two calls, states={result.states} depth={result.depth}: {coverage}\n"
+            f"pairs of the states of one call={result.expected} time={result.seconds:.1f} s\n"
+            f"PROPERTY {verdict}"
         )
     raise typer.Exit(result.broken is not None)
 

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.cli._streams import print_json, read_stdin_lines
+from epochfence.cli._streams import print_json_line, read_stdin_lines
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
@@ -45,7 +45,6 @@ _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("fold", epilog=f"Example: echo '{_EXAMPLE}' | epochfence fold")(fold)
 
 
@@ -73,20 +72,20 @@ def fold(
                 line_count += 1
                 continue
             decision = line_fold.decide(line)
-            print_json(encode_decision_line(decision, include_timestamp=False))
+            print_json_line(encode_decision_line(decision, include_timestamp=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if line_fold.last_error is not None:
                 problem = f"is rejected as {decision.reason}" if is_event else "is no event"
                 message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.last_error}"
                 print(printable(message), file=sys.stderr)
             if not is_event:
+                # An undecodable line always sets `last_error`, so `message` describes this line.
                 undecodable_count += 1
                 first_error = first_error or message
             line_count += 1
     except TextError as error:
-        raise UsageError(
-            f"line {line_count + 1} is {error}: this line and the lines after it were not decided"
-        ) from None
+        message = f"line {line_count + 1} is {error}: this line and the lines after it were not decided"
+        raise UsageError(message) from None
     if undecodable_count:
         raise EpochfenceError(f"{undecodable_count} of {line_count} lines were decided UNDECODABLE; {first_error}")
 

@@ -17,7 +17,6 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("import", epilog="Example: epochfence import backup --log file:restored.epochfence")(import_command)
 
 
@@ -38,9 +37,7 @@ def import_command(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    cluster_import = None
-    if not is_file_address(address):
-        cluster_import = ClusterImport(settings, address)
+    cluster_import = None if is_file_address(address) else ClusterImport(settings, address)
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
     with show_progress() as progress:

@@ -43,9 +43,7 @@ COMMAND_GROUPS = {
         "gone or stays.",
         "undo": "Roll back calls in any state, including successful ones, newest first.",
     },
-    "Fence an MCP server": {
-        "mcp": "Fence the tools of an MCP server.",
-    },
+    "Fence an MCP server": {"mcp": "Fence the tools of an MCP server."},
     "Set up and check the system": {
         "doctor": "Diagnose the cluster, topics, processor and calls, and suggest remedies.",
         "broker": "A single-node Apache Kafka for this machine.",

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from epochfence.errors import UsageError
+from epochfence.cli._streams import print_json
+from epochfence.errors import ClusterError, UsageError
+from epochfence.text.printable import printable
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.authoring.check import ToolAssessment
@@ -65,7 +67,6 @@ TargetArgument = Annotated[
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.add_typer(mcp, name="mcp")
 
 
@@ -89,8 +90,7 @@ def serve(
         typer.Option(metavar="HOST:PORT", help="Serve clients on streamable HTTP at http://HOST:PORT/mcp instead."),
     ] = None,
     public_url: Annotated[
-        str | None,
-        typer.Option(metavar="URL", help="With --listen: the public URL, if behind a reverse proxy."),
+        str | None, typer.Option(metavar="URL", help="With --listen: the public URL, if behind a reverse proxy.")
     ] = None,
     allow_origin: Annotated[
         list[str] | None,
@@ -223,7 +223,6 @@ def status(
     - 1: an operator must resolve a call, start its client, or sign in.
     - 3: the log does not answer. The command shows what this machine remembers.
     """
-    from epochfence.errors import ClusterError
     from epochfence.logger import configure_logs
     from epochfence.mcp_proxy import status as config_status
 
@@ -270,13 +269,9 @@ def probe(
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs()
-    read_requests = [
-        ToolRequest(name, parse_tool_arguments(text or "{}"))
-        for name, _, text in (spec.partition(" ") for spec in read or [])
-    ]
-    undo_probe = McpProbe(
-        file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, read_requests, ignore or ()
-    )
+    read_specs = (spec.partition(" ") for spec in read or [])
+    reads = [ToolRequest(name, parse_tool_arguments(text or "{}")) for name, _, text in read_specs]
+    undo_probe = McpProbe(file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, reads, ignore or ())
     if not apply:
         undo = undo_probe.undo_tool or "the guess of `mcp check`"
         typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
@@ -321,20 +316,18 @@ def _print_assessments(
     """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
     from epochfence.cli._line_printer import Cell, LinePrinter, no_wrap
     from epochfence.mcp_proxy.authoring.check import format_new_tables, format_table_additions
-    from epochfence.text.printable import printable
 
     printer = LinePrinter()
     if as_json:
         for assessment in assessments:
-            printer.print_json(json.dumps(assessment.as_json(), ensure_ascii=False).encode() + b"\n")
+            print_json(assessment.as_json())
         return
-    width = max([4, *(len(printable(assessment.tool.name)) for assessment in assessments)])
+    width = max([len("TOOL"), *(len(printable(assessment.tool.name)) for assessment in assessments)])
     printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
     for assessment in assessments:
         fenced = "yes" if assessment.config is not None else ""
-        printer.print_row(
-            [Cell(printable(assessment.tool.name), width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))]
-        )
+        name = printable(assessment.tool.name)
+        printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))])
     for assessment in assessments:
         for warning in assessment.warnings:
             printer.print_text(f"[tools.{printable(assessment.tool.name)}]: {printable(warning)}")
@@ -348,13 +341,12 @@ def _print_assessments(
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
     """Print the open calls of each config."""
     from epochfence.cli._line_printer import Cell, LinePrinter, format_utc_time
-    from epochfence.text.printable import printable
 
     printer = LinePrinter()
     for report in statuses:
         if as_json:
             values = {**report._asdict(), "calls": [call._asdict() for call in report.calls]}
-            printer.print_json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
+            print_json(values)
             continue
         daemon = "its daemon runs" if report.keeper_runs else "no daemon runs"
         printer.print_text(f"{printable(report.config)}: {daemon}, open calls: {len(report.calls)}")
@@ -371,7 +363,6 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
 
 def _print_probe_step(step: "ProbeStep") -> None:
     from epochfence.cli._line_printer import LinePrinter
-    from epochfence.text.printable import printable
 
     printer = LinePrinter()
     printer.print_text(f"  {step.elapsed_s:5.2f} s  {step.actor:8}{printable(' '.join(step.action.split()))}")

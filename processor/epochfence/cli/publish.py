@@ -23,7 +23,6 @@ class RecordFormat(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("publish", epilog="Example: epochfence publish --decisions")(publish)
 
 

@@ -16,7 +16,6 @@ from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("repair", epilog="Example: epochfence repair --partition 2 --apply")(repair)
 
 
@@ -42,11 +41,10 @@ def repair(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     repairer: ClusterRepairer | FileRepairer
-    repairer = (
-        FileRepairer(settings, resolve_log_path(address))
-        if is_file_address(address)
-        else ClusterRepairer(settings, address)
-    )
+    if is_file_address(address):
+        repairer = FileRepairer(settings, resolve_log_path(address))
+    else:
+        repairer = ClusterRepairer(settings, address)
     if apply:
         _print_plans(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, applied=True)
         return

@@ -16,16 +16,10 @@ import typer
 from epochfence.audit.render.messages import explain_decision
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli._line_printer import LinePrinter
-from epochfence.cli._log_options import (
-    Since,
-    Until,
-    fetch_tools_without_undo_for_calls,
-    format_current_options,
-    parse_time_range,
-)
+from epochfence.cli._log_options import Since, Until, fetch_tools_without_undo, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json_line
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.round_trip import NoSuchCallError
@@ -46,7 +40,6 @@ from epochfence.wire.jsonl import encode_decision_line
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("resolve", epilog="Example: epochfence resolve --tool charge --since 2h")(resolve)
 
 
@@ -104,9 +97,8 @@ def resolve(
     - 3: with CALL_ID, no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    call_filter = CallFilter(
-        tool, parse_time_range(since, until), cause, None if ids_file is None else read_ids(ids_file)
-    )
+    time_window = parse_time_range(since, until)
+    call_filter = CallFilter(tool, time_window, cause, None if ids_file is None else read_ids(ids_file))
     has_filter = call_filter != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
         raise UsageError("name a call, or choose calls by --tool, --cause, --ids, --since or --until")
@@ -190,28 +182,25 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
             notify(describe_conflict(decision))
         if resolution is ResolveAction.UNDO_AGAIN:
             call = decision.tool or "", decision.call_id, decision.decided_at_ms
-            tools_without_undo = fetch_tools_without_undo_for_calls([call], request.bootstrap_servers, request.prefix)
+            tools_without_undo = fetch_tools_without_undo([call], request.bootstrap_servers, request.prefix)
         if tools_without_undo:
             decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
         state = state_after(decision) or resolution.value
-        LinePrinter().print_text(
-            "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
-        )
+        message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
+        LinePrinter().print_text(message)
     if resolution is ResolveAction.UNDO_AGAIN:
-        _warn_of_pending_undo(
-            call_id, tools_without_undo, format_current_options(request.bootstrap_servers, request.prefix)
-        )
+        log_options = format_current_options(request.bootstrap_servers, request.prefix)
+        _warn_of_pending_undo(call_id, tools_without_undo, log_options)
 
 
 def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
     decision = committed.decision
     if as_json:
-        LinePrinter().print_json(encode_decision_line(decision))
+        print_json_line(encode_decision_line(decision))
     else:
-        LinePrinter().print_text(
-            printable(f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}")
-        )
+        line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
+        LinePrinter().print_text(printable(line))
 
 
 def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: str) -> None:

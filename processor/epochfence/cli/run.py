@@ -22,17 +22,13 @@ from epochfence.system.gc_tuning import reduce_gc_frequency
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("run", epilog="Example: epochfence run --slot blue --workers 2")(run)
 
 
 def run(
     slot: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Unique, stable name of this processor. Default: the setting `slot`.",
-        ),
+        typer.Option(metavar="NAME", help="Unique, stable name of this processor. Default: the setting `slot`."),
     ] = None,
     workers: Annotated[
         int, typer.Option(min=1, max=64, metavar="N", help="Number of worker processes: NAME-0, NAME-1, …")
@@ -73,7 +69,7 @@ def run(
         from epochfence.engine.file.run import run_in_foreground
 
         reduce_gc_frequency()
-        run_in_foreground(resolve_log_path(address), settings, _print_and_flush, should_stop)
+        run_in_foreground(resolve_log_path(address), settings, _announce, should_stop)
         return
     if worker is None:
         retry_during_election(lambda: run_preflight(settings, address), settings, address)
@@ -83,30 +79,23 @@ def run(
             worker_args += ["--metrics-address", metrics_address]
         if workers > 1:
             worker_args += ["--several"]
-        exit_code = supervise(
-            slots,
-            lambda worker_slot: build_worker_command([*worker_args, "--worker", worker_slot.rpartition("-")[2]]),
-            should_stop,
-        )
-        sys.exit(exit_code)
+
+        def build_command(worker_slot: str) -> list[str]:
+            index = worker_slot.rpartition("-")[2]
+            return build_worker_command([*worker_args, "--worker", index])
+
+        sys.exit(supervise(slots, build_command, should_stop))
     from epochfence.engine.process.acl_wait import run_worker
     from epochfence.engine.process.status_server import serve_worker_status
 
     reduce_gc_frequency()
     worker_slot = f"{settings.slot}-{worker}"
     with serve_worker_status(settings, address, worker_slot, worker) as metrics:
-        report_status = report_to_parent if has_siblings else None
+        report = report_to_parent if has_siblings else None
         run_worker(
-            settings,
-            address,
-            worker_slot,
-            _print_and_flush,
-            should_stop,
-            metrics,
-            is_restart=is_restart,
-            report_status=report_status,
+            settings, address, worker_slot, _announce, should_stop, metrics, is_restart=is_restart, report_status=report
         )
 
 
-def _print_and_flush(line: str) -> None:
+def _announce(line: str) -> None:
     print(line, flush=True)

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -19,7 +20,6 @@ _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("send", epilog=f"Example: echo '{_EXAMPLE}' | epochfence send")(send)
 
 
@@ -27,8 +27,7 @@ def send(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
     as_json: Annotated[
-        bool,
-        typer.Option("--json", help="Print line, topic, partition and offset of each event as one line of JSON."),
+        bool, typer.Option("--json", help="Print line, topic, partition and offset of each event as one line of JSON.")
     ] = False,
 ) -> None:
     """Produce events from JSON Lines on standard input.
@@ -46,10 +45,8 @@ def send(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     set_write_error_policy(WriteErrorPolicy.REPORT_AT_EXIT)  # the events are sent even if the output is lost
-    is_interactive = sys.stdin.isatty()
-    sender = JsonLinesSender(
-        settings, find_log(settings), lambda ack: _print_ack(ack, as_json, is_interactive), _warn_of_rejection
-    )
+    on_ack = partial(_print_ack, as_json=as_json, is_interactive=sys.stdin.isatty())
+    sender = JsonLinesSender(settings, find_log(settings), on_ack, _warn_of_rejection)
     try:
         sender.run(read_stdin_lines(lambda: _has_pending_acks(sender)))
     except KeyboardInterrupt:

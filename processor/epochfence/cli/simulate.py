@@ -29,10 +29,8 @@ _CONTROLS_HELP = "; ".join(f"{control}: {description}" for control, description 
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
-    app.command(
-        "simulate", epilog="Example: epochfence simulate --inject late_success_after_compensate --control no-fence"
-    )(simulate)
+    example = "Example: epochfence simulate --inject late_success_after_compensate --control no-fence"
+    app.command("simulate", epilog=example)(simulate)
 
 
 def simulate(
@@ -79,15 +77,17 @@ def simulate(
     no line `failed=`.
     """
     if policies or template:
-        if (inject, trace_file, control, run_all, policies and template) != (None, None, None, False, False):
+        selects_traces = inject is not None or trace_file is not None or run_all
+        if selects_traces or control is not None or (policies and template):
             raise UsageError("--policies and --template need no trace and no --control, and exclude each other")
         if policies and rules_version is not None:
             raise UsageError("--policies always uses the newest rules: leave out --rules-version")
-        typer.echo(TEMPLATE, nl=False) if template else _print_policies(seed, calls, json_output)
+        if template:
+            typer.echo(TEMPLATE, nl=False)
+        else:
+            _print_policies(seed, calls, json_output)
         return
-    broken_rule = None
-    if control is not None:
-        broken_rule = parse_control(control)
+    broken_rule = None if control is None else parse_control(control)
     traces = _select_traces(inject, trace_file, run_all, allow_undecodable)
     # Built-in traces have fixed expected results, so the user's settings apply only to --trace-file.
     parameters = resolve_parameters({"rules_version": rules_version}, use_settings=trace_file is not None)
@@ -102,7 +102,7 @@ def _print_runs(runs: list[TraceResult], json_output: bool) -> int:
     failed = sum(bool(run.failures) for run in runs)
     if json_output:
         data = {"runs": [as_json(run) for run in runs], "failed": failed, "traces": len(runs)}
-        print_json(json.dumps(data, ensure_ascii=False).encode() + b"\n")
+        print_json(data)
         return failed
     for run in runs:
         typer.echo("\n".join(format_report(run)))
@@ -119,10 +119,9 @@ def _print_policies(seed: int, calls: int, json_output: bool) -> None:
         typer.echo(json.dumps(data))
         return
     lines = [*format_table(results), *LEGEND]
-    width = None
-    if sys.stdout.isatty():
-        width = get_terminal_size().columns
-    typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else format_narrow(results, width)))
+    if sys.stdout.isatty() and (width := get_terminal_size().columns) < max(map(len, lines)):
+        lines = list(format_narrow(results, width))
+    typer.echo("\n".join(lines))
 
 
 def _select_traces(

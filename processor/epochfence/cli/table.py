@@ -10,13 +10,11 @@ import typer
 
 from epochfence.audit.render.messages import format_alert
 from epochfence.broker import find_log
-from epochfence.cli._line_printer import (
-    LinePrinter,
-)
+from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_table
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json_line
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
@@ -27,7 +25,6 @@ from epochfence.stories.states import parse_state
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("table", epilog="Example: epochfence table --unsettled")(table)
 
 
@@ -40,8 +37,7 @@ def table(
         bool, typer.Option("--unsettled", help="Print only calls with a possible late effect still to undo.")
     ] = False,
     standing: Annotated[
-        bool,
-        typer.Option("--standing", help="Print only calls with an effect that may still stand: see `resolve`."),
+        bool, typer.Option("--standing", help="Print only calls with an effect that may still stand: see `resolve`.")
     ] = False,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments.")
@@ -58,9 +54,8 @@ def table(
     The table lags the decisions by up to two seconds, and closed calls expire after `retention_ms`. Exits with 1 if the
     named call is not in it.
     """
-    table_filter = TableFilter(
-        _parse_status(status), None if outcome is None else parse_state(outcome), unsettled, standing
-    )
+    parsed_status = _parse_status(status)
+    table_filter = TableFilter(parsed_status, None if outcome is None else parse_state(outcome), unsettled, standing)
     if call_id is not None and table_filter != TableFilter():
         raise UsageError("--status, --outcome, --unsettled and --standing choose calls: leave them out if you name one")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
@@ -81,7 +76,7 @@ def table(
             "it is closed and forgotten. `epochfence decisions --call` shows its decisions"
         )
     if as_json:
-        printer.print_json(encode_call_json(call, undos))
+        print_json_line(encode_call_json(call, undos))
     else:
         print_call(printer, call, undos)
 
@@ -98,7 +93,7 @@ def _build_alert(records: list[CallRecord], bootstrap_servers: str | None, prefi
     counts_by_tool = Counter[str | None](record.tool for record in records)
     # Flagged calls cannot be undone by `resolve`, because rules version 1 dropped their arguments.
     flagged_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
-    tools_without_undo = fetch_tools_without_undo(records, bootstrap_servers, prefix)
-    return format_alert(
-        counts_by_tool, flagged_by_tool, tools_without_undo, format_current_options(bootstrap_servers, prefix)
-    )
+    calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
+    tools_without_undo = fetch_tools_without_undo(calls, bootstrap_servers, prefix)
+    log_options = format_current_options(bootstrap_servers, prefix)
+    return format_alert(counts_by_tool, flagged_by_tool, tools_without_undo, log_options)

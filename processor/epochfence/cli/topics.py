@@ -16,6 +16,7 @@ from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics, compare_topics
+from epochfence.operations import topic_definitions
 from epochfence.operations.acls import (
     apply_grants,
     build_grants,
@@ -23,12 +24,6 @@ from epochfence.operations.acls import (
     format_strimzi_users,
     parse_principals,
     parse_roles,
-)
-from epochfence.operations.topic_definitions import (
-    build_topic_definitions,
-    format_strimzi_topics,
-    format_terraform,
-    format_topic_commands,
 )
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
@@ -65,7 +60,6 @@ class TopicTool(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.add_typer(topics, name="topics")
 
 
@@ -84,13 +78,14 @@ def apply(
     Prints any remaining differences and then exits with 1.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
+    prefix = settings.topic_prefix
     requirements = TopicRequirements.from_settings(settings)
     admin, bootstrap = _connect(settings)
     consumer_config = reader_config(settings, bootstrap)
     changes = apply_topics(
         admin,
         sender_config(settings, bootstrap),
-        settings.topic_prefix,
+        prefix,
         reader_config=consumer_config,
         partitions=partitions,
         replication=replication,
@@ -100,12 +95,7 @@ def apply(
     for line in changes or ["nothing to do"]:
         typer.echo(printable(line))
     comparison = compare_topics(
-        admin,
-        consumer_config,
-        settings.topic_prefix,
-        partitions=partitions,
-        replication=replication,
-        requirements=requirements,
+        admin, consumer_config, prefix, partitions=partitions, replication=replication, requirements=requirements
     )
     for line in (*map(str, comparison.differences), *comparison.format_warnings()):
         typer.echo(printable(line), err=True)
@@ -125,18 +115,15 @@ def check(
     Exits with 1 if there are differences. Settings that the cluster hides are ignored.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
+    prefix = settings.topic_prefix
     requirements = TopicRequirements.from_settings(settings)
     admin, bootstrap = _connect(settings)
+    consumer_config = reader_config(settings, bootstrap)
     comparison = compare_topics(
-        admin,
-        reader_config(settings, bootstrap),
-        settings.topic_prefix,
-        partitions=partitions,
-        replication=replication,
-        requirements=requirements,
+        admin, consumer_config, prefix, partitions=partitions, replication=replication, requirements=requirements
     )
-    for note in comparison.format_warnings():
-        typer.echo(printable(note), err=True)
+    for warning in comparison.format_warnings():
+        typer.echo(printable(warning), err=True)
     differences = comparison.differences
     for difference in differences:
         typer.echo(json.dumps(asdict(difference)) if as_json else printable(str(difference)))
@@ -178,15 +165,16 @@ def print_topics(
     The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    definitions = build_topic_definitions(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
+    definitions = topic_definitions.build_topic_definitions(
+        settings, partitions, replication, outcomes=outcomes, decisions=decisions
+    )
     if tool is TopicTool.STRIMZI:
-        typer.echo(format_strimzi_topics(definitions, strimzi_cluster), nl=False)
+        typer.echo(topic_definitions.format_strimzi_topics(definitions, strimzi_cluster), nl=False)
     elif tool is TopicTool.TERRAFORM:
-        typer.echo(format_terraform(definitions), nl=False)
+        typer.echo(topic_definitions.format_terraform(definitions), nl=False)
     else:
-        typer.echo(
-            format_topic_commands(definitions, settings.bootstrap_servers or "localhost:9092", command_config), nl=False
-        )
+        bootstrap = settings.bootstrap_servers or "localhost:9092"
+        typer.echo(topic_definitions.format_topic_commands(definitions, bootstrap, command_config), nl=False)
 
 
 @topics.command(epilog="Example: epochfence topics acls --role planner --principal User:alice")
@@ -242,7 +230,8 @@ def acls(
     elif apply:
         for grant in grants:
             typer.echo(f"{grant.principal} now has {grant.acl}")
-        typer.echo("" if grants else "nothing to do", nl=not grants)
+        if not grants:
+            typer.echo("nothing to do")
     elif output_format is AclFormat.STRIMZI:
         typer.echo(format_strimzi_users(grants, strimzi_cluster), nl=False)
     else:

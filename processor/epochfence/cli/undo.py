@@ -25,7 +25,7 @@ from epochfence.calls.rollback.reports import format_complete_since
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json
 from epochfence.clients.connections.opening import connect
 from epochfence.errors import UsageError
 from epochfence.logger import configure_logs
@@ -39,7 +39,6 @@ _MAX_ARGUMENT_CHARS = 200
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     app.command("undo", epilog="Example: epochfence undo --conversation trip-7 --apply")(undo)
 
 
@@ -85,18 +84,15 @@ def undo(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
     selection = UndoSelection(call_id, conversation, after, agent)
-    if not asyncio.run(
-        _run_rollback(
-            settings, selection, wait if apply else None, as_json, format_current_options(bootstrap_servers, prefix)
-        )
-    ):
+    options = format_current_options(bootstrap_servers, prefix)
+    if not asyncio.run(_run_rollback(settings, selection, options, apply=apply, wait_s=wait, as_json=as_json)):
         raise typer.Exit(1)
 
 
 async def _run_rollback(
-    settings: Settings, selection: UndoSelection, wait_s: float | None, as_json: bool, options: str
+    settings: Settings, selection: UndoSelection, options: str, *, apply: bool, wait_s: float, as_json: bool
 ) -> bool:
-    """Roll back and print the selected calls. A `wait_s` of None makes it a dry run.
+    """Roll back and print the selected calls. Without `apply`, this is a dry run.
 
     Returns whether all calls were undone or, in a dry run, can be. `options` selects the log in suggested commands.
     """
@@ -111,16 +107,19 @@ async def _run_rollback(
         statuses = await rollback.preview()
         if (complete_since := await rollback.complete_since()) is not None:
             notify(format_complete_since(complete_since))
-        if wait_s is None:
+        if not apply:
             for status in statuses:
                 _print_status(printer, status, as_json)
             already_requested = await rollback.is_already_requested()
         elif statuses:
-            statuses = [_print_status(printer, status, as_json) async for status in rollback.apply(statuses, wait_s)]
+            planned, statuses = statuses, []
+            async for status in rollback.apply(planned, wait_s):
+                _print_status(printer, status, as_json)
+                statuses.append(status)
     states = [status.state for status in statuses]
     if not statuses:
         notify("none of the chosen calls has an effect of its own")
-    elif wait_s is not None:
+    elif apply:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
         if stuck := next((status for status in statuses if status.state in UNFINISHED), None):
             notify(f"the request stays on record. {_suggest_next_step(stuck, options)}")
@@ -130,9 +129,7 @@ async def _run_rollback(
         )
     elif TO_UNDO in states:
         notify(f"no call was changed. With --apply the command asks to undo {states.count(TO_UNDO):,} of these calls")
-    if wait_s is None:
-        return CANNOT_UNDO not in states
-    return set(states) <= {UNDONE}
+    return all(state == UNDONE for state in states) if apply else CANNOT_UNDO not in states
 
 
 def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
@@ -141,21 +138,19 @@ def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
     hint = f"`{format_command('audit timeline', stuck.call_id, options)}` shows how the next undo stands"
     if stuck.state != ESCALATED:
         return hint
-    return f"{hint}. `{format_command('resolve', stuck.call_id, options)}` tries it again, or closes it with --done or --keep"
+    resolve_command = format_command("resolve", stuck.call_id, options)
+    return f"{hint}. `{resolve_command}` tries it again, or closes it with --done or --keep"
 
 
-def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -> UndoStatusLine:
-    """Print a call's status and return it unchanged."""
+def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -> None:
     # Keys that start with "@" are internal metadata.
     arguments = {name: value for name, value in parse_json_object(status.arguments).items() if not name.startswith("@")}
     if as_json:
-        printer.print_json(json.dumps(status._asdict() | {"arguments": arguments}).encode() + b"\n")
-        return status
-    arguments_text = ""
-    if arguments:
-        arguments_text = json.dumps(arguments, ensure_ascii=False)
+        print_json(status._asdict() | {"arguments": arguments}, ensure_ascii=True)
+        return
+    arguments_text = json.dumps(arguments, ensure_ascii=False) if arguments else ""
     if len(arguments_text) > _MAX_ARGUMENT_CHARS:
         arguments_text = arguments_text[:_MAX_ARGUMENT_CHARS] + "…"
     call = " ".join(filter(None, (status.call_id, status.tool, arguments_text)))
-    printer.print_text(printable(f"{status.state}: {call}{status.reason and f' ({status.reason})'}"))
-    return status
+    reason = f" ({status.reason})" if status.reason else ""
+    printer.print_text(printable(f"{status.state}: {call}{reason}"))

@@ -10,7 +10,13 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_portable_options, open_live_log
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import WriteErrorPolicy, notify, raise_if_pipe_closed, set_write_error_policy
+from epochfence.cli._streams import (
+    WriteErrorPolicy,
+    notify,
+    print_json_line,
+    raise_if_pipe_closed,
+    set_write_error_policy,
+)
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.watch import AlertDispatcher
@@ -28,7 +34,6 @@ _POLL_INTERVAL_S = 0.5
 
 
 def register(app: typer.Typer) -> None:
-    """Add the subcommand to the command line."""
     example = "Example: epochfence watch --state watch.json --exec 'echo \"$CALL_TEXT\" | mail -s epochfence on-call'"
     app.command("watch", epilog=example)(watch)
 
@@ -90,7 +95,7 @@ def watch(
 
     def print_alert(subject: AlertSubject) -> None:
         if as_json:
-            printer.print_json(encode_alert_json(subject))
+            print_json_line(encode_alert_json(subject))
         else:
             printer.print_text(no_wrap(format_alert_text(subject)))
         printer.flush()

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from epochfence.audit.verification.findings import CLAIMS, Proof
+from epochfence.demo.story import LATE_CALL, ON_TIME_CALL
 from epochfence.demo.world import ReservationState, SeatSnapshot
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Verdict
@@ -36,48 +37,24 @@ class DemoEvidence:
 
     @property
     def naive_check(self) -> DemoCheck:
-        """The check that the naive scenario produced a ghost write."""
-        return DemoCheck(
-            f"the record says {self.naive.record}, and the seat is {format_seat(self.naive)}", self.naive.is_ghost
-        )
+        text = f"the record says {self.naive.record}, and the seat is {format_seat(self.naive)}"
+        return DemoCheck(text, self.naive.is_ghost)
 
     @property
     def fenced_checks(self) -> list[DemoCheck]:
         """Checks on the decisions and final seat states of the two fenced calls."""
-        on_time_decisions = [decision for decision in self.decisions if decision.call_id == "6"]
-        late_decisions = [decision for decision in self.decisions if decision.call_id == "7"]
-        commit = next((decision for decision in late_decisions if decision.verdict is Verdict.COMMIT), None)
-        late_success = next(
-            (d for d in late_decisions if d.event is EventType.RESULT and d.outcome is Outcome.SUCCESS), None
-        )
+        on_time = [decision for decision in self.decisions if decision.call_id == ON_TIME_CALL.call_id]
+        late = [decision for decision in self.decisions if decision.call_id == LATE_CALL.call_id]
+        commit = next((decision for decision in late if decision.verdict is Verdict.COMMIT), None)
+        success = next((d for d in late if d.event is EventType.RESULT and d.outcome is Outcome.SUCCESS), None)
+        by_result = _list_commits(on_time) == [(1, CommittedBy.RESULT)]
+        by_compensation = _list_commits(late) == [(2, CommittedBy.COMPENSATION)]
         return [
-            DemoCheck(
-                "call 6 is committed by its result, in epoch 1",
-                _list_commits(on_time_decisions) == [(1, CommittedBy.RESULT)],
-            ),
-            DemoCheck(
-                "call 7 is committed by its compensation, in epoch 2",
-                _list_commits(late_decisions) == [(2, CommittedBy.COMPENSATION)],
-            ),
-            _check_result_was_late(commit, late_success),
-            DemoCheck(
-                "the late success was decided REJECT STALE_EPOCH, orphaned effect",
-                late_success is not None
-                and (
-                    late_success.verdict,
-                    late_success.reason,
-                    late_success.epoch,
-                    late_success.live_epoch,
-                    late_success.orphaned_effect,
-                )
-                == (Verdict.REJECT, Reason.STALE_EPOCH, 1, 2, True),
-            ),
-            DemoCheck(
-                f"the world agrees: call 6 {format_seat(self.on_time)}/{self.on_time.record}, "
-                f"call 7 {format_seat(self.late)}/{self.late.record}",
-                self.on_time == SeatSnapshot(True, ReservationState.HELD)
-                and self.late == SeatSnapshot(False, ReservationState.RELEASED),
-            ),
+            DemoCheck("call 6 is committed by its result, in epoch 1", by_result),
+            DemoCheck("call 7 is committed by its compensation, in epoch 2", by_compensation),
+            _check_result_was_late(commit, success),
+            DemoCheck("the late success was decided REJECT STALE_EPOCH, orphaned effect", _is_fenced_off(success)),
+            _check_seats(self.on_time, self.late),
         ]
 
     @property
@@ -111,6 +88,19 @@ def _snapshot_to_json(snapshot: SeatSnapshot) -> dict[str, Any]:
 def _list_commits(decisions: Sequence[Decision]) -> list[tuple[int | None, CommittedBy | None]]:
     """Return the epoch of each commit, and whether a result or a compensation caused it."""
     return [(d.committed_epoch, d.committed_by) for d in decisions if d.verdict is Verdict.COMMIT]
+
+
+def _is_fenced_off(decision: Decision | None) -> bool:
+    if decision is None or decision.verdict is not Verdict.REJECT or decision.reason is not Reason.STALE_EPOCH:
+        return False
+    return decision.epoch == 1 and decision.live_epoch == 2 and decision.orphaned_effect
+
+
+def _check_seats(on_time: SeatSnapshot, late: SeatSnapshot) -> DemoCheck:
+    text = f"the world agrees: call 6 {format_seat(on_time)}/{on_time.record}, call 7 {format_seat(late)}/{late.record}"
+    is_held = on_time.seat_is_held and on_time.record is ReservationState.HELD
+    is_released = not late.seat_is_held and late.record is ReservationState.RELEASED
+    return DemoCheck(text, is_held and is_released)
 
 
 def _check_result_was_late(commit: Decision | None, late_success: Decision | None) -> DemoCheck:

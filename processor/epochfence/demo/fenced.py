@@ -6,8 +6,9 @@ records all events and decisions for display.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from types import TracebackType
 
 from epochfence.clients.compensator import CompensationRun, Compensator
@@ -17,18 +18,9 @@ from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
+from epochfence.demo import story
 from epochfence.demo.journal import DemoRecordPosition
 from epochfence.demo.naive import ScenarioContext
-from epochfence.demo.story import (
-    CALLS_BY_ID,
-    LATE_CALL,
-    ON_TIME_CALL,
-    SLOW_RESULT_DELAY_MS,
-    TOOL,
-    DemoCall,
-    apply_decision,
-    make_step_condition,
-)
 from epochfence.demo.world import ReservationState
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
@@ -38,7 +30,6 @@ from epochfence.protocol.vocabulary import Orphans
 from epochfence.system.asyncio_compat import timeout
 
 _POLL_INTERVAL_S = 0.02
-_SCENARIO_TIMEOUT_S = 45.0
 
 
 class _QuietCompensator(Compensator):
@@ -55,18 +46,15 @@ async def run_fenced_calls(context: ScenarioContext) -> None:
     client_journal = MemoryJournal()
     async with connect(settings) as raw_connection:
         connection = _RecordingConnection(raw_connection, context)
-        gateway = ToolGateway(connection, {TOOL: _SeatTool(context).reserve}, journal=client_journal)
-        compensator = _QuietCompensator(connection, _SeatUndo(context).free, journal=client_journal)
+        tool = _SeatTool(context)
+        gateway = ToolGateway(connection, {story.TOOL: tool.reserve}, journal=client_journal)
+        compensator = _QuietCompensator(connection, tool.free, journal=client_journal)
         async with gateway, compensator, Planner(connection) as planner, _run_application(connection, context):
             try:
-                await _request_seat(planner, ON_TIME_CALL)
-                await _wait_until(
-                    context, make_step_condition(context.journal, ON_TIME_CALL.call_id, 1), "call 6 to be written down"
-                )
-                await _request_seat(planner, LATE_CALL)
-                await _wait_until(
-                    context, make_step_condition(context.journal, LATE_CALL.call_id, 2), "the late answer to be decided"
-                )
+                await _request_seat(planner, story.ON_TIME_CALL)
+                await _wait_for_application(context, story.ON_TIME_CALL, "call 6 to be written down", steps=1)
+                await _request_seat(planner, story.LATE_CALL)
+                await _wait_for_application(context, story.LATE_CALL, "the late answer to be decided", steps=2)
             except BaseException:
                 # After an error there is nothing to wait for or to undo.
                 gateway.stop(grace_ms=0)
@@ -74,56 +62,49 @@ async def run_fenced_calls(context: ScenarioContext) -> None:
                 raise
 
 
-async def _request_seat(planner: Planner, call: DemoCall) -> None:
+async def _request_seat(planner: Planner, call: story.DemoCall) -> None:
     # The backend rejects cancelled keys, so an undo is final and a late success needs no second undo.
     terms = Terms(orphans=Orphans.REPORT)
-    await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=call.deadline_ms, terms=terms)
+    await planner.call(story.TOOL, call.seat, call_id=call.call_id, timeout_ms=call.deadline_ms, terms=terms)
 
 
-async def _wait_until(context: ScenarioContext, condition: Callable[[], bool], description: str) -> None:
+async def _wait_for_application(
+    context: ScenarioContext, call: story.DemoCall, description: str, *, steps: int
+) -> None:
+    condition = story.make_step_condition(context.journal, call.call_id, steps)
     try:
-        async with timeout(_SCENARIO_TIMEOUT_S):
+        async with timeout(story.SCENARIO_TIMEOUT_S):
             while not condition():
                 context.journal.raise_if_failed()
                 await asyncio.sleep(_POLL_INTERVAL_S)
     except TimeoutError:
-        raise ClusterError(f"the demo waited {_SCENARIO_TIMEOUT_S:.0f} s in vain for {description}") from None
+        raise ClusterError(f"the demo waited {story.SCENARIO_TIMEOUT_S:.0f} s in vain for {description}") from None
 
 
 class _SeatTool:
-    """Reserves the seat immediately. A slow call then withholds its result until the release is recorded."""
+    """The tool and its undo."""
 
     def __init__(self, context: ScenarioContext) -> None:
         self._context = context
 
     async def reserve(self, run: ToolRun) -> str:
-        call = CALLS_BY_ID[run.call_id]
+        """Reserve the seat immediately. A slow call then withholds its result until the release is recorded."""
+        call = story.CALLS_BY_ID[run.call_id]
         seat_map = self._context.seat_map
-        journal = self._context.journal
         description = f"takes {call.seat}{'; its answer is held up' if call.tool_is_slow else ''}"
-        journal.record_action(
-            run.call_id, "tool", description, effect=lambda: seat_map.hold_seat(run.call_id, run.idempotency_key)
-        )
+        hold_seat = partial(seat_map.hold_seat, run.call_id, run.idempotency_key)
+        self._context.journal.record_action(run.call_id, "tool", description, effect=hold_seat)
         if call.tool_is_slow:
-            await asyncio.sleep(SLOW_RESULT_DELAY_MS / 1000)
+            await asyncio.sleep(story.SLOW_RESULT_DELAY_MS / 1000)
             while seat_map.get_snapshot(run.call_id).record is not ReservationState.RELEASED:
                 await asyncio.sleep(_POLL_INTERVAL_S)
         return f"{call.seat} is yours"
 
-
-class _SeatUndo:
-    """Frees the seat and cancels the call's idempotency key, so that no late request can reserve it again."""
-
-    def __init__(self, context: ScenarioContext) -> None:
-        self._context = context
-
     async def free(self, run: CompensationRun) -> None:
-        seat_map = self._context.seat_map
-        key = run.call_idempotency_key
-        description = f"frees {CALLS_BY_ID[run.call_id].seat}"
-        self._context.journal.record_action(
-            run.call_id, "compensator", description, effect=lambda: seat_map.free_seat(run.call_id, key)
-        )
+        """Free the seat and cancel the call's idempotency key, so that no late request can reserve it again."""
+        free_seat = partial(self._context.seat_map.free_seat, run.call_id, run.call_idempotency_key)
+        description = f"frees {story.CALLS_BY_ID[run.call_id].seat}"
+        self._context.journal.record_action(run.call_id, "compensator", description, effect=free_seat)
 
 
 @asynccontextmanager
@@ -133,7 +114,7 @@ async def _run_application(connection: Connection, context: ScenarioContext) -> 
     async def apply_decisions() -> None:
         async for batch in connection.read({}):
             for committed in batch.decisions:
-                apply_decision(context.journal, context.seat_map, committed.decision)
+                story.apply_decision(context.journal, context.seat_map, committed.decision)
 
     task = asyncio.ensure_future(apply_decisions())
     try:
@@ -181,9 +162,8 @@ class _RecordingConnection:
 
     async def record_decision(self, committed: CommittedDecision) -> None:
         async with self._lock:
-            self._context.journal.record_decision(
-                committed.decision, DemoRecordPosition(DECISIONS, committed.partition, committed.offset)
-            )
+            position = DemoRecordPosition(DECISIONS, committed.partition, committed.offset)
+            self._context.journal.record_decision(committed.decision, position)
 
 
 class _RecordingWatch(Watch):
@@ -204,7 +184,7 @@ class _RecordingWatch(Watch):
 
 def _describe_event(event: Event) -> tuple[str, str]:
     """Return (actor, description) for an event."""
-    call = CALLS_BY_ID[event.call_id]
+    call = story.CALLS_BY_ID[event.call_id]
     if isinstance(event, ToolCall):
         return "planner", f"asks for {call.seat}, deadline {event.timeout_ms} ms"
     if isinstance(event, Timeout):

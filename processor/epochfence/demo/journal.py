@@ -98,9 +98,8 @@ class ScenarioJournal:
     ) -> None:
         elapsed_ms = int((time.monotonic() - self._started_s) * 1000)
         snapshot = self._seat_map.get_snapshot(call_id)
-        step = ScenarioStep(
-            elapsed_ms, call_id, actor, description, position, snapshot, StepStyle.BAD if snapshot.is_ghost else style
-        )
+        style = StepStyle.BAD if snapshot.is_ghost else style
+        step = ScenarioStep(elapsed_ms, call_id, actor, description, position, snapshot, style)
         self.steps.append(step)
         self._on_step(step)
         self._changed.notify_all()
@@ -134,7 +133,5 @@ def _describe_decision(decision: Decision) -> str:
     if decision.verdict is Verdict.COMMIT:
         committed_by = "compensation" if decision.committed_by is CommittedBy.COMPENSATION else "result"
         return f"COMMIT of epoch {decision.committed_epoch}, by the {committed_by}"
-    reason = ""
-    if decision.reason is not Reason.NONE:
-        reason = f" {decision.reason}"
+    reason = f" {decision.reason}" if decision.reason is not Reason.NONE else ""
     return f"{decision.verdict}{reason}{', orphaned effect' if decision.orphaned_effect else ''}"

@@ -25,6 +25,7 @@ from epochfence.log.topics import topic_name
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import EventDecoder, NoLookup, encode_event
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
@@ -70,19 +71,16 @@ class Participant:
             delivery_reports.append(error or DemoRecordPosition(topic, message.partition() or 0, message.offset() or 0))
 
         topic = TOPIC_BY_EVENT_CLASS[type(event)]
-        self._producer.produce(
-            topic_name(self._prefix, topic), key=event.call_id, value=encode_event(event), on_delivery=on_delivery
-        )
+        full_name = topic_name(self._prefix, topic)
+        self._producer.produce(full_name, key=event.call_id, value=encode_event(event), on_delivery=on_delivery)
         self._producer.flush(RESPONSE_TIMEOUT_S)
         report = delivery_reports[0] if delivery_reports else None
         if isinstance(report, DemoRecordPosition):
             return report
-        operation = f"write to {topic_name(self._prefix, topic)}"
-        raise (
-            translate_kafka_error(operation, report)
-            if report is not None
-            else no_response_error(operation, "it was not acknowledged")
-        )
+        operation = f"write to {full_name}"
+        if report is None:
+            raise no_response_error(operation, "it was not acknowledged")
+        raise translate_kafka_error(operation, report)
 
     def start(self) -> None:
         self._thread.start()
@@ -104,35 +102,25 @@ class Participant:
         consumer = open_client(Consumer, reader_config(self.context.settings, self.context.bootstrap))
         try:
             topics_by_name = {topic_name(self._prefix, topic): topic for topic in self.topics}
-            consumer.assign(
-                [
-                    TopicPartition(name, partition, 0)
-                    for name in topics_by_name
-                    for partition in range(self.context.partition_count)
-                ]
-            )
+            partitions = range(self.context.partition_count)
+            consumer.assign([TopicPartition(name, partition, 0) for name in topics_by_name for partition in partitions])
             while not self._stop_requested.is_set():
                 message = consumer.poll(_POLL_INTERVAL_S)
                 if message is not None:
-                    self._handle_message(message, topics_by_name[message.topic() or ""] if message.topic() else "")
+                    name = message.topic()  # None for an error that concerns no topic
+                    self._handle_message(message, topics_by_name[name] if name else "")
                 self.tick()
         finally:
             consumer.close()
 
     def _handle_message(self, message: Message, topic: str) -> None:
         if message.error() is not None:
-            fault = None
-            if not is_end_of_partition(message):
-                fault = classify_fetch_error(message)
+            fault = None if is_end_of_partition(message) else classify_fetch_error(message)
             if fault is not None:
                 raise fault
             return
         position = DemoRecordPosition(topic, message.partition() or 0, message.offset() or 0)
         self.handle(self._decoders[topic](message.key(), message.value()), position)
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 class NaivePlanner(Participant):
@@ -158,7 +146,7 @@ class NaivePlanner(Participant):
             max_epochs=8,
             runner="gateway",
             source="planner",
-            occurred_at_ms=now_ms(),
+            occurred_at_ms=wall_clock_ms(),
         )
         description = f"asks for {call.seat}, deadline {call.deadline_ms} ms"
         self.context.journal.record_action(call.call_id, "planner", description, send=lambda: self.send(event))
@@ -173,7 +161,7 @@ class NaivePlanner(Participant):
         for call_id, (deadline, offset) in list(self._deadlines.items()):
             if time.monotonic() >= deadline:
                 del self._deadlines[call_id]
-                event = Timeout(_new_id(), call_id, None, offset, Cause.DEADLINE, "planner", now_ms())
+                event = Timeout(_new_id(), call_id, None, offset, Cause.DEADLINE, "planner", wall_clock_ms())
                 description = "deadline is over: asks to compensate"
                 self.context.journal.record_action(call_id, "planner", description, send=partial(self.send, event))
 
@@ -189,7 +177,6 @@ class NaiveTool(Participant):
 
     def handle(self, event: ToolCall, position: DemoRecordPosition) -> None:
         call = CALLS_BY_ID[event.call_id]
-        seat_map = self.context.seat_map
         event_id = _new_id()
         result = Result(
             event_id=event_id,
@@ -200,22 +187,19 @@ class NaiveTool(Participant):
             outcome=Outcome.SUCCESS,
             payload=f"{call.seat} is yours".encode(),
             source="tool",
-            occurred_at_ms=now_ms(),
+            occurred_at_ms=wall_clock_ms(),
         )
         key = f"{call.call_id}@{position.offset}"
         description = f"takes {call.seat}; its answer is held up"
-        self.context.journal.record_action(
-            call.call_id, "tool", description, effect=lambda: seat_map.hold_seat(call.call_id, key)
-        )
+        hold_seat = partial(self.context.seat_map.hold_seat, call.call_id, key)
+        self.context.journal.record_action(call.call_id, "tool", description, effect=hold_seat)
         self._delayed_results.append((time.monotonic() + SLOW_RESULT_DELAY_MS / 1000, result))
 
     def tick(self) -> None:
         for delayed in list(self._delayed_results):
             due_s, result = delayed
-            if (
-                time.monotonic() >= due_s
-                and self.context.seat_map.get_snapshot(result.call_id).record is ReservationState.RELEASED
-            ):
+            is_due = time.monotonic() >= due_s
+            if is_due and self.context.seat_map.get_snapshot(result.call_id).record is ReservationState.RELEASED:
                 self._delayed_results.remove(delayed)
                 description = "the late answer arrives: SUCCESS"
                 self.context.journal.record_action(result.call_id, "tool", description, send=partial(self.send, result))
@@ -227,8 +211,7 @@ class NaiveCompensator(Participant):
     topics = ("timeouts",)
 
     def handle(self, event: Timeout, position: DemoRecordPosition) -> None:
-        assert event.incarnation is not None, "the naive planner tells it"
-        seat_map = self.context.seat_map
+        assert event.incarnation is not None, "the naive planner always sets the incarnation"
         call_id = event.call_id
         # The incarnation is the offset of the ToolCall, so this is the key that the tool used.
         key = f"{call_id}@{event.incarnation}"
@@ -241,16 +224,12 @@ class NaiveCompensator(Participant):
             outcome=Outcome.OK,
             payload=None,
             source="compensator",
-            occurred_at_ms=now_ms(),
+            occurred_at_ms=wall_clock_ms(),
         )
         description = f"frees {CALLS_BY_ID[call_id].seat}, answers OK"
-        self.context.journal.record_action(
-            call_id,
-            "compensator",
-            description,
-            effect=lambda: seat_map.free_seat(call_id, key),
-            send=lambda: self.send(compensation),
-        )
+        free_seat = partial(self.context.seat_map.free_seat, call_id, key)
+        send = partial(self.send, compensation)
+        self.context.journal.record_action(call_id, "compensator", description, effect=free_seat, send=send)
 
 
 class NaiveApplication(Participant):

@@ -6,6 +6,7 @@ happens, and then the checks against the log.
 
 import json
 import sys
+import uuid
 from collections.abc import Sequence
 
 from rich.console import Console
@@ -15,7 +16,7 @@ from epochfence.broker import ProvidedCluster, provide_cluster
 from epochfence.demo.checks import DemoCheck, DemoEvidence, format_seat
 from epochfence.demo.journal import ScenarioStep, StepStyle
 from epochfence.demo.scenarios import collect_evidence, run_fenced_scenario, run_naive_scenario
-from epochfence.demo.signals import create_topic_prefix, interruptible
+from epochfence.demo.signals import interruptible
 from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
 from epochfence.settings import Settings
 
@@ -35,7 +36,7 @@ class DemoPrinter:
         self._quiet = quiet
         self._call_id: str | None = None
 
-    def print_line(self, line: str = "", style: str = "") -> None:
+    def print(self, line: str = "", style: str = "") -> None:
         if not self._quiet:
             self._console.print(Text(line, style))
 
@@ -43,30 +44,31 @@ class DemoPrinter:
         self._console.print(Text(f"{line} ...", "dim"))
 
     def print_heading(self, title: str, description: str) -> None:
-        self.print_line()
-        self.print_line(title, "bold")
-        self.print_line(description)
+        self.print()
+        self.print(title, "bold")
+        self.print(description)
         if self._console.width >= WIDTH:
-            self.print_line(_format_row([name for name, _ in _COLUMNS]), "dim")
+            self.print(_format_row([name for name, _ in _COLUMNS]), "dim")
         self._call_id = None
 
     def print_step(self, step: ScenarioStep) -> None:
         """Print a step as a table row, or as two lines on a narrow terminal."""
         if step.call_id != self._call_id:
             self._call_id = step.call_id
-            self.print_line(_format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
+            self.print(_format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
         position = "" if step.position is None else str(step.position)
         elapsed = f"{step.elapsed_ms / 1000:.3f}"
-        cells = [elapsed, step.actor, step.description, position, format_seat(step.snapshot), str(step.snapshot.record)]
+        seat, record = format_seat(step.snapshot), str(step.snapshot.record)
+        cells = [elapsed, step.actor, step.description, position, seat, record]
         if self._console.width >= WIDTH:
-            self.print_line(_format_row(cells), _STYLES[step.style])
+            self.print(_format_row(cells), _STYLES[step.style])
             return
-        self.print_line(f"{elapsed} {step.actor}: {step.description}", _STYLES[step.style])
-        self.print_line(f"      {position and position + ', '}seat {cells[4]}, record {cells[5]}", "dim")
+        self.print(f"{elapsed} {step.actor}: {step.description}", _STYLES[step.style])
+        self.print(f"      {position and position + ', '}seat {seat}, record {record}", "dim")
 
     def print_checks(self, checks: Sequence[DemoCheck]) -> None:
         for check in checks:
-            self.print_line(f"  {'yes' if check.holds else 'NO '}  {check.text}", "" if check.holds else "bold red")
+            self.print(f"  {'yes' if check.holds else 'NO '}  {check.text}", "" if check.holds else "bold red")
 
 
 def _format_row(cells: Sequence[str]) -> str:
@@ -84,24 +86,24 @@ def run_demo(settings: Settings, *, keep: bool, as_json: bool) -> int:
     else:
         _print_conclusion(evidence, printer)
         if keep:
-            printer.print_line(
+            printer.print(
                 "Its topics are kept. `epochfence broker start` starts a broker of this run again, with its data."
             )
             options = f"--bootstrap-servers {cluster.bootstrap_servers} --prefix {evidence.proof.prefix}"
-            printer.print_line(f"epochfence decisions {options} --call 7")
+            printer.print(f"epochfence decisions {options} --call 7")
     return 0 if evidence.is_proven else 1
 
 
 def _run_scenarios(settings: Settings, cluster: ProvidedCluster, keep: bool, printer: DemoPrinter) -> DemoEvidence:
     bootstrap = cluster.bootstrap_servers
-    prefix = create_topic_prefix(settings)
+    prefix = f"{settings.topic_prefix}demo-{uuid.uuid4().hex[:6]}."
     naive_settings = settings.model_copy(update={"topic_prefix": f"{prefix}naive."})
     fenced_settings = settings.model_copy(update={"topic_prefix": prefix})
-    printer.print_line(
+    printer.print(
         "epochfence: call 7 reserves a seat. The tool's answer is slower than the planner's deadline.", "bold"
     )
-    printer.print_line(f"cluster  {cluster.how}, at {bootstrap}")
-    printer.print_line(f"topics   {prefix}*, {'kept' if keep else 'deleted at the end'}")
+    printer.print(f"cluster  {cluster.how}, at {bootstrap}")
+    printer.print(f"topics   {prefix}*, {'kept' if keep else 'deleted at the end'}")
     with (
         temporary_topics(naive_settings, bootstrap, keep=keep, progress=printer.print_progress),
         temporary_topics(fenced_settings, bootstrap, keep=keep, progress=printer.print_progress),
@@ -122,24 +124,22 @@ def _run_scenarios(settings: Settings, cluster: ProvidedCluster, keep: bool, pri
 
 def _print_conclusion(evidence: DemoEvidence, printer: DemoPrinter) -> None:
     counts = evidence.proof.counts
-    printer.print_line()
-    printer.print_line("What is left", "bold")
-    printer.print_line(" without the fence")
+    printer.print()
+    printer.print("What is left", "bold")
+    printer.print(" without the fence")
     printer.print_checks([evidence.naive_check])
-    printer.print_line(" with it")
+    printer.print(" with it")
     printer.print_checks(evidence.fenced_checks)
-    printer.print_line(
+    printer.print(
         f" and of all {counts['inputs']} inputs and {counts['decisions']} decisions, read back from the topics:"
     )
     printer.print_checks(evidence.audit_checks)
     for finding in evidence.proof.findings:
-        printer.print_line(f"  {finding}", "red")
+        printer.print(f"  {finding}", "red")
     for head in evidence.proof.heads:
-        printer.print_line(f"       chain of decisions[{head.partition}] at seq {head.seq}: {head.decisions[:16]}…")
-    printer.print_line()
+        printer.print(f"       chain of decisions[{head.partition}] at seq {head.seq}: {head.decisions[:16]}…")
+    printer.print()
     if evidence.is_proven:
-        printer.print_line(
-            "PROVEN: the ghost write happened without the fence, and did not happen with it.", "bold green"
-        )
+        printer.print("PROVEN: the ghost write happened without the fence, and did not happen with it.", "bold green")
     else:
-        printer.print_line("NOT PROVEN: see what is marked NO above.", "bold red")
+        printer.print("NOT PROVEN: see what is marked NO above.", "bold red")

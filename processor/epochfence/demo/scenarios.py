@@ -4,32 +4,24 @@ In both, call 7 reserves a seat, and its result arrives after the seat was freed
 late result. The fenced scenario rejects it, and also runs call 6, which finishes on time.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from epochfence.audit.archive import ClusterSource, read_decisions
 from epochfence.audit.verification.verifier import prove
+from epochfence.demo import naive
 from epochfence.demo.checks import DemoEvidence
 from epochfence.demo.fenced import run_fenced_calls
 from epochfence.demo.journal import ScenarioJournal, ScenarioStep
-from epochfence.demo.naive import (
-    NaiveApplication,
-    NaiveCompensator,
-    NaivePlanner,
-    NaiveTool,
-    Participant,
-    ScenarioContext,
-)
+from epochfence.demo.naive import Participant, ScenarioContext
 from epochfence.demo.signals import run_interruptibly
-from epochfence.demo.story import LATE_CALL, ON_TIME_CALL, make_step_condition
+from epochfence.demo.story import LATE_CALL, ON_TIME_CALL, SCENARIO_TIMEOUT_S, make_step_condition
 from epochfence.demo.world import SeatMap, SeatSnapshot
 from epochfence.engine.process.temporary_processor import TemporaryProcessor
 from epochfence.log.topics import load_topic_specs
-from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings
 
-_SCENARIO_TIMEOUT_S = 45.0
 _PARTITIONS = load_topic_specs()["decisions"].partitions
 
 StepCallback = Callable[[ScenarioStep], None]
@@ -46,11 +38,12 @@ class FencedScenarioResult:
 def run_naive_scenario(settings: Settings, bootstrap: str, on_step: StepCallback) -> SeatSnapshot:
     """Run the late call without epochs or a processor, so that the last message wins."""
     context = _create_context(settings, bootstrap, on_step, lambda: None)
-    planner = NaivePlanner(context)
-    with _run_participants(planner, NaiveTool(context), NaiveCompensator(context), NaiveApplication(context)):
+    planner = naive.NaivePlanner(context)
+    responders = naive.NaiveTool(context), naive.NaiveCompensator(context), naive.NaiveApplication(context)
+    with _run_participants(planner, *responders):
         planner.request_seat(LATE_CALL)
-        has_written_twice = make_step_condition(context.journal, LATE_CALL.call_id, 2)
-        context.journal.wait_until(has_written_twice, "the application to write twice", _SCENARIO_TIMEOUT_S)
+        has_written_twice = make_step_condition(context.journal, LATE_CALL.call_id, min_steps=2)
+        context.journal.wait_until(has_written_twice, "the application to write twice", SCENARIO_TIMEOUT_S)
     return context.seat_map.get_snapshot(LATE_CALL.call_id)
 
 
@@ -60,24 +53,18 @@ def run_fenced_scenario(
     """Run the on-time call, then the late call, with clients that act only on committed decisions."""
     context = _create_context(settings, bootstrap, on_step, processor.raise_if_exited)
     run_interruptibly(run_fenced_calls(context))
-    return FencedScenarioResult(
-        context.seat_map.get_snapshot(ON_TIME_CALL.call_id), context.seat_map.get_snapshot(LATE_CALL.call_id)
-    )
+    seats = context.seat_map
+    return FencedScenarioResult(seats.get_snapshot(ON_TIME_CALL.call_id), seats.get_snapshot(LATE_CALL.call_id))
 
 
 def collect_evidence(
-    settings: Settings, bootstrap: str, naive: SeatSnapshot, fenced: FencedScenarioResult
+    settings: Settings, bootstrap: str, unfenced: SeatSnapshot, fenced: FencedScenarioResult
 ) -> DemoEvidence:
     """Read back and verify the fenced scenario's log."""
     log = ClusterSource(settings, bootstrap)
-    decisions = [
-        decision for partition in range(log.facts.partition_count) for decision in _read_partition(log, partition)
-    ]
-    return DemoEvidence(naive, fenced.on_time, fenced.late, decisions, prove(log))
-
-
-def _read_partition(log: ClusterSource, partition: int) -> Iterator[Decision]:
-    return (record.decision for record in read_decisions(log, partition))
+    partitions = range(log.facts.partition_count)
+    decisions = [record.decision for partition in partitions for record in read_decisions(log, partition)]
+    return DemoEvidence(unfenced, fenced.on_time, fenced.late, decisions, prove(log))
 
 
 def _create_context(
@@ -94,11 +81,7 @@ def _run_participants(*participants: Participant) -> Iterator[None]:
             participant.start()
         yield
     finally:
-        _stop_participants(participants)
-
-
-def _stop_participants(participants: Sequence[Participant]) -> None:
-    for participant in participants:
-        participant.request_stop()
-    for participant in participants:
-        participant.join()
+        for participant in participants:
+            participant.request_stop()
+        for participant in participants:
+            participant.join()

@@ -1,14 +1,11 @@
-"""Signal handling that lets the demo clean up when interrupted, and a unique topic prefix for each run."""
+"""Signal handling that lets the demo clean up when interrupted."""
 
 import asyncio
 import signal
-import uuid
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
-
-from epochfence.settings import Settings
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S = 0.05
@@ -72,7 +69,3 @@ async def _cancel_on_signal(received_signals: list[int], coroutine: Coroutine[An
     if received_signals:
         task.cancel()
     await task
-
-
-def create_topic_prefix(settings: Settings) -> str:
-    return f"{settings.topic_prefix}demo-{uuid.uuid4().hex[:6]}."

@@ -19,6 +19,7 @@ SLOW_RESULT_DELAY_MS = 1_600
 
 The tool also waits until the seat's release is recorded, so the result is late on any machine. Nothing else is staged.
 """
+SCENARIO_TIMEOUT_S = 45.0
 TOOL = "reserve-seat"
 
 
@@ -42,9 +43,8 @@ def apply_decision(journal: ScenarioJournal, seat_map: SeatMap, decision: Decisi
     if decision.verdict is Verdict.COMMIT:
         by_result = decision.committed_by is CommittedBy.RESULT
         is_held = by_result and decision.committed_outcome is Outcome.SUCCESS
-        write_reservation(
-            journal, seat_map, decision.call_id, ReservationState.HELD if is_held else ReservationState.RELEASED
-        )
+        record = ReservationState.HELD if is_held else ReservationState.RELEASED
+        write_reservation(journal, seat_map, decision.call_id, record)
     elif decision.verdict is Verdict.REJECT and decision.event is EventType.RESULT:
         journal.record_action(decision.call_id, "application", "writes nothing: a rejection commits nothing")
 

@@ -20,13 +20,12 @@ from epochfence.cli._streams import notify
 from epochfence.cli.audit_commands.rejected import warn_of_stray_records
 from epochfence.errors import UsageError
 from epochfence.log.topics import DECISIONS
+from epochfence.wire.schemas import INPUT_TOPICS
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommand to `audit`."""
-    audit.command(epilog="Example: epochfence audit export incident-7 --since 2026-12-01T10:00:00Z --partition 2")(
-        export
-    )
+    example = "Example: epochfence audit export incident-7 --since 2026-12-01T10:00:00Z --partition 2"
+    audit.command(epilog=example)(export)
 
 
 def export(
@@ -79,14 +78,11 @@ def export(
 
 def _format_summary(directory: Path, manifest: Manifest) -> Iterator[str]:
     """Yield the export's totals, then the head of each partition's hash chain."""
-    counts_by_topic = dict.fromkeys(("decisions", "tool-calls", "timeouts", "results", "compensations"), 0)
-    for file in manifest.files:
-        if file.topic in counts_by_topic:
-            counts_by_topic[file.topic] += file.records
-    decision_count = counts_by_topic.pop("decisions")
+    decision_count = sum(file.records for file in manifest.files if file.topic == DECISIONS)
+    input_count = sum(file.records for file in manifest.files if file.topic in INPUT_TOPICS)
     size_bytes = sum(file.size_bytes for file in manifest.files)
     yield (
-        f"{decision_count:,} decisions and {sum(counts_by_topic.values()):,} inputs of {len(manifest.partitions)} partitions, "
+        f"{decision_count:,} decisions and {input_count:,} inputs of {len(manifest.partitions)} partitions, "
         f"{size_bytes:,} bytes in {directory}"
     )
     for partition in manifest.partitions:
@@ -95,9 +91,7 @@ def _format_summary(directory: Path, manifest: Manifest) -> Iterator[str]:
         if chain_head is None:
             yield f"partition {partition.number}: no committed decisions to export"
             continue
-        start_text = ""
-        if start is not None:
-            start_text = f"after seq {start.head.seq} "
+        start_text = "" if start is None else f"after seq {start.head.seq} "
         yield f"chain of partition {partition.number} {start_text}to seq {chain_head.seq}"
         yield f"  decisions {chain_head.decisions}"
         yield f"  inputs    {chain_head.inputs}"

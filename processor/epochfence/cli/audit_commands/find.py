@@ -29,7 +29,6 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one lin
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommands to `audit`."""
     audit.command(epilog="Example: epochfence audit find 4711 --since 2h")(find)
     audit.command(epilog="Example: epochfence audit conversation thread-7")(conversation)
 
@@ -43,8 +42,7 @@ def find(
     tool: ToolOption = None,
     outcome: OutcomeOption = None,
     unanswered: Annotated[
-        bool,
-        typer.Option("--unanswered", help="Only calls that got no result and that no operator has closed."),
+        bool, typer.Option("--unanswered", help="Only calls that got no result and that no operator has closed.")
     ] = False,
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
     limit: Annotated[
@@ -69,9 +67,8 @@ def find(
 
     Exits with 1 if nothing matches.
     """
-    call_filter = OutcomeFilter(
-        tool, None if outcome is None else parse_state(outcome), unanswered, finished, unresolved
-    )
+    state = None if outcome is None else parse_state(outcome)
+    call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved)
     time_window = parse_time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")
@@ -82,15 +79,13 @@ def find(
         )
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     result = search.find_calls(log, (text or "").strip(), call_filter, time_window, limit=limit, anywhere=anywhere)
-    print_summaries(result.summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json)
-    if result.partial_matches:
-        notify(
-            f"{result.partial_matches:,} more with the text inside a longer word or number: --anywhere includes them"
-        )
+    log_options = format_current_options(bootstrap_servers, prefix)
+    print_summaries(result.summaries, log_options, as_json=as_json)
+    if partial_count := result.partial_matches:
+        notify(f"{partial_count:,} more with the text inside a longer word or number: --anywhere includes them")
     if result.total > len(result.summaries):
         notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
-    call_ids = {summary.call_id for summary in result.summaries}
-    warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), call_ids)
+    warn_of_rejected_successes(log, log_options, {summary.call_id for summary in result.summaries})
     _report_totals(log, time_window, result.summaries, "no call fits")
 
 
@@ -112,24 +107,18 @@ def conversation(
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     summaries = read_conversation(log, name, time_window)
-    print_summaries(
-        summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json, show_conversation=False
-    )
-    warn_of_rejected_successes(
-        log, format_current_options(bootstrap_servers, prefix), {summary.call_id for summary in summaries}
-    )
+    log_options = format_current_options(bootstrap_servers, prefix)
+    print_summaries(summaries, log_options, as_json=as_json, show_conversation=False)
+    warn_of_rejected_successes(log, log_options, {summary.call_id for summary in summaries})
     _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
-def _report_totals(
-    log: Archive, time_window: TimeRange, summaries: list[Story], no_match_message: str, hint: str = ""
-) -> None:
-    """Warn if part of the log is missing, then count the calls by state. Raises EpochfenceError if there are none."""
+def _report_totals(log: Archive, time_window: TimeRange, summaries: list[Story], message: str, hint: str = "") -> None:
+    """Warn if part of the log is missing, then count the calls by state. If there are none, fail with `message`."""
     missing_data = describe_missing_data(log, log.partitions, time_window)
     if missing_data:
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:
-        raise EpochfenceError(
-            (no_match_message if time_window == ALL_TIME else f"{no_match_message} in this range") + hint
-        )
+        scope = "" if time_window == ALL_TIME else " in this range"
+        raise EpochfenceError(f"{message}{scope}{hint}")
     notify(format_state_counts(Counter(summary.state for summary in summaries)))

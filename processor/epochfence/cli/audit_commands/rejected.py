@@ -4,7 +4,6 @@ A rejected successful result matters most: the tool had a side effect that the c
 `EffectState.MAY_EXIST` means that no undo has started since. Other `audit` subcommands use the warnings defined here.
 """
 
-import json
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Annotated
@@ -18,7 +17,7 @@ from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json
 from epochfence.errors import LogError, UsageError
 from epochfence.wire.jsonl import to_json
 
@@ -27,7 +26,6 @@ _WARNING_SCAN_OFFSETS = 5_000
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit rejected --since 2h")(rejected)
 
 
@@ -59,19 +57,18 @@ def rejected(
     if results:
         for success in rejections.successes:
             if success.state is EffectState.MAY_EXIST:
-                printer.print_json(json.dumps({"type": "result", **to_json(success.result)}).encode() + b"\n")
+                print_json({"type": "result", **to_json(success.result)}, ensure_ascii=True)
         return
     warnings = [warning for _, warning in rejections.format_warnings(format_current_options(bootstrap_servers, prefix))]
     if as_json:
-        printer.print_json(json.dumps(rejections.to_json()).encode() + b"\n")
+        print_json(rejections.to_json(), ensure_ascii=True)
     else:
-        call_lines = [
-            f"  {success.state:<12}  {format_call_ids([success.result.call_id])}" for success in rejections.successes
-        ]
-        heading = ["The effects of rejected successes:"] if call_lines else []
-        for line in [*map(str, rejections.groups.values()), *heading, *call_lines, *warnings] or [
-            "no input was rejected"
-        ]:
+        lines = [str(group) for group in rejections.groups.values()]
+        if rejections.successes:
+            lines.append("The effects of rejected successes:")
+        for success in rejections.successes:
+            lines.append(f"  {success.state:<12}  {format_call_ids([success.result.call_id])}")
+        for line in [*lines, *warnings] or ["no input was rejected"]:
             printer.print_text(no_wrap(line))
     printer.flush()
     raise typer.Exit(code=1 if warnings else 0)

@@ -1,6 +1,5 @@
 """`epochfence audit timeline`: prints one call's history as text, JSON, Mermaid or HTML."""
 
-import json
 from pathlib import Path
 from typing import Annotated
 
@@ -15,14 +14,13 @@ from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
 from epochfence.cli._print_timeline import render_timeline
-from epochfence.cli._streams import notify
+from epochfence.cli._streams import notify, print_json
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.wire.routing import key_of
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit timeline 7 --html call-7.html")(timeline)
 
 
@@ -33,8 +31,7 @@ def timeline(
     ] = False,
     as_mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid sequence diagram.")] = False,
     html_file: Annotated[
-        Path | None,
-        typer.Option("--html", metavar="FILE", help="Write a self-contained HTML page."),
+        Path | None, typer.Option("--html", metavar="FILE", help="Write a self-contained HTML page.")
     ] = None,
     since: Since = None,
     until: Until = None,
@@ -72,7 +69,7 @@ def timeline(
         _write_file(html_file, page(history))
         notify(f"wrote {html_file}")
     elif as_json:
-        printer.print_json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
+        print_json(history.to_json())
     elif as_mermaid:
         printer.print_text(render_mermaid(history).rstrip("\n"))
     else:

@@ -1,10 +1,9 @@
 """`epochfence audit verify`: checks that the log is complete and unaltered.
 
-`audit.verification.verifier.prove` replays the log and returns a `Proof`, which this module prints and maps to an exit code. A finding
-is either a contradiction within the log, or a protocol violation by a client.
+`prove` replays the log and returns a `Proof`, which this module prints and maps to an exit code. A finding is either a
+contradiction within the log, or a protocol violation by a client.
 """
 
-import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -20,6 +19,7 @@ from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
+from epochfence.cli._streams import print_json
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes, warn_of_stray_records
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.system.gc_tuning import reduce_gc_frequency
@@ -30,7 +30,6 @@ _NO_DECISIONS_MESSAGE = "there is no decision to verify"
 
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommand to `audit`."""
     audit.command(epilog="Example: epochfence audit verify --json | jq .holds")(verify)
 
 
@@ -78,14 +77,13 @@ def report_proof(proof: Proof, as_json: bool) -> None:
     """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
     printer = LinePrinter()
     if as_json:
-        printer.print_json(json.dumps(proof.to_json(), ensure_ascii=False).encode() + b"\n")
+        print_json(proof.to_json())
     else:
         for line in format_proof(proof):
             printer.print_text(printable(line))
     printer.flush()
-    contradiction = proof.contradiction
-    if contradiction is not None:
-        raise LogError(_describe_contradiction(contradiction))
+    if proof.contradiction is not None:
+        raise LogError(_describe_contradiction(proof.contradiction))
     if proof.findings:
         early_results = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
         faulty_undos = proof.findings_by_kind.total() - early_results
@@ -93,10 +91,8 @@ def report_proof(proof: Proof, as_json: bool) -> None:
             (early_results, "accepted answers were sent before the decision that released them was committed"),
             (faulty_undos, "calls were taken back too early or twice"),
         )
-        faults = [f"{count} {description}" for count, description in fault_counts if count]
-        raise EpochfenceError(
-            f"the log does not contradict itself, but {', and '.join(faults)}. First place: {proof.findings[0]}"
-        )
+        faults = ", and ".join(f"{count} {description}" for count, description in fault_counts if count)
+        raise EpochfenceError(f"the log does not contradict itself, but {faults}. First place: {proof.findings[0]}")
     if not proof.complete:
         verdict = "nothing is wrong" if proof.counts["decisions"] else _NO_DECISIONS_MESSAGE
         raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
@@ -155,11 +151,11 @@ def _show_progress(partition_count: int) -> Iterator[Callable[[int, int, int], N
     if not console.is_terminal:
         yield lambda partition, done, total: None
         return
-    columns = (TextColumn("partition {task.fields[number]}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    columns = (TextColumn("partition {task.fields[label]}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task("", total=None, number=0)
+        task = bar.add_task("", total=None, label=0)
 
         def update(partition: int, done: int, total: int) -> None:
-            bar.update(task, completed=done, total=max(total, 1), number=f"{partition} (of {partition_count})")
+            bar.update(task, completed=done, total=max(total, 1), label=f"{partition} (of {partition_count})")
 
         yield update

@@ -4,7 +4,6 @@
 replays without epochs to count ghost writes: late results that would have overwritten an undo.
 """
 
-import json
 from collections.abc import Iterator
 from textwrap import wrap
 from typing import Annotated, TypeVar
@@ -13,43 +12,34 @@ import typer
 from rich import box
 from rich.table import Table
 
+from epochfence.audit import Change, WhatIf, parse_move, parse_position, what_if
 from epochfence.audit.last_writer import LastWriterCall, LastWriterWins, last_writer_wins
 from epochfence.audit.report import format_verdict
-from epochfence.audit.what_if import (
-    CAVEAT,
-    CallDifference,
-    Change,
-    Differing,
-    Judgement,
-    LoggedEnd,
-    WhatIf,
-    parse_move,
-    parse_position,
-    what_if,
-)
+from epochfence.audit.what_if import CAVEAT, CallDifference, Differing, Judgement, LoggedEnd
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._streams import print_json
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.text.printable import printable
 from epochfence.wire.routing import key_of
 
+_MAX_SHOWN_CALLS = 20
+_ID_WIDTH = 40
+
 
 def register(audit: typer.Typer) -> None:
-    """Add the subcommand to `audit`."""
     audit.command("what-if", epilog="Example: epochfence audit what-if --without results:0:17")(what_if_command)
 
 
-Symbol = TypeVar("Symbol", Policy, Orphans)
+EnumT = TypeVar("EnumT", Policy, Orphans)
 WithoutOption = Annotated[
-    list[str] | None,
-    typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. Repeatable."),
+    list[str] | None, typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. Repeatable.")
 ]
 MoveOption = Annotated[
-    str | None,
-    typer.Option(metavar="POSITION=before:POSITION", help="Decide the first event right before the second."),
+    str | None, typer.Option(metavar="POSITION=before:POSITION", help="Decide the first event right before the second.")
 ]
 
 
@@ -92,17 +82,17 @@ def what_if_command(
         )
     if call is not None:
         key_of(call)  # raises UsageError if the id is not UTF-8
-    enum_overrides = (_parse_enum_option(Policy, "--policy", policy), _parse_enum_option(Orphans, "--orphans", orphans))
+    new_policy = _parse_enum_option(Policy, "--policy", policy)
+    new_orphans = _parse_enum_option(Orphans, "--orphans", orphans)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     result: WhatIf | LastWriterWins
     if last_writer:
         result = last_writer_wins(log, call_id=call)
     else:
         omitted_positions = tuple(parse_position(text, log) for text in without or ())
-        parsed_move = None
-        if move is not None:
-            parsed_move = parse_move(move, log)
-        result = what_if(log, Change(*enum_overrides, max_epochs, retention_ms, omitted_positions, parsed_move, call))
+        parsed_move = None if move is None else parse_move(move, log)
+        change = Change(new_policy, new_orphans, max_epochs, retention_ms, omitted_positions, parsed_move, call)
+        result = what_if(log, change)
     if call is not None and not result.decisions:
         raise EpochfenceError(f"there is no decision about call {call!r} that can be made again")
     _print_result(result, as_json)
@@ -111,17 +101,14 @@ def what_if_command(
 def _print_result(result: WhatIf | LastWriterWins, as_json: bool) -> None:
     printer = LinePrinter()
     if as_json:
-        printer.print_json(json.dumps(result.to_json(), ensure_ascii=False).encode() + b"\n")
+        print_json(result.to_json())
         return
     parts = render_last_writer(result) if isinstance(result, LastWriterWins) else render_what_if(result)
     for part in parts:
-        if isinstance(part, str):
-            printer.print_text(part)
-        else:
-            printer.print_table(part)
+        printer.print_part(part)
 
 
-def _parse_enum_option(enum_type: type[Symbol], option: str, text: str | None) -> Symbol | None:
+def _parse_enum_option(enum_type: type[EnumT], option: str, text: str | None) -> EnumT | None:
     allowed = [member for member in enum_type if member != "UNRECOGNIZED"]
     if text is None:
         return None
@@ -130,24 +117,14 @@ def _parse_enum_option(enum_type: type[Symbol], option: str, text: str | None) -
     return enum_type(text.upper())
 
 
-# ---- output -----------------------------------------------------------------------------------------------------
-
-
-_MAX_SHOWN_CALLS = 20
-_ID_WIDTH = 40
-
-
 def render_what_if(result: WhatIf) -> Iterator[Table | str]:
     """Yield the totals, each call's differences, and a caveat on what a replay cannot show."""
     yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
-    skipped_text = ""
-    if result.not_folded:
-        skipped_text = f"; {result.not_folded:,} calls could not be decided again"
+    skipped_text = f"; {result.not_folded:,} calls could not be decided again" if result.not_folded else ""
     changed_outcomes = sum(call.ends_otherwise for call in result.differing)
     yield from _wrap_text(
         f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing):,} of "
-        f"{result.calls:,} calls; {changed_outcomes:,} calls have another "
-        f"end{skipped_text}"
+        f"{result.calls:,} calls; {changed_outcomes:,} calls have another end{skipped_text}"
     )
     yield from _format_missing_data(result.lacks)
     yield ""
@@ -202,14 +179,11 @@ def _format_call_diff(call: CallDifference) -> Iterator[str]:
 
 def _format_decision_diff(difference: Differing) -> Iterator[str]:
     event_text = " ".join(str(word) for word in (difference.event, difference.said) if word is not None)
-    epoch = ""
-    if difference.epoch is not None:
-        epoch = f" of epoch {difference.epoch}"
+    epoch = "" if difference.epoch is None else f" of epoch {difference.epoch}"
     yield f"  seq {difference.seq}  {event_text}{epoch}  ({truncate(str(difference.position), _ID_WIDTH)})"
     yield from _wrap_with_label("logged", _format_judgement(difference.logged))
-    yield from _wrap_with_label(
-        "what if", "not decided" if difference.computed is None else _format_judgement(difference.computed)
-    )
+    computed = "not decided" if difference.computed is None else _format_judgement(difference.computed)
+    yield from _wrap_with_label("what if", computed)
 
 
 def _format_judgement(judgement: Judgement) -> str:
