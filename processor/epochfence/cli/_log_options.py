@@ -21,9 +21,10 @@ from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_tim
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.discovery import format_log_options
-from epochfence.log.file.paths import is_file_address
+from epochfence.log.file.database import LogFile
+from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs, configure_logs_lazily
-from epochfence.settings import load_settings
+from epochfence.settings import Settings, load_settings
 from epochfence.stories.commands import shell_quote
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
@@ -94,6 +95,12 @@ def require_tool(name: str, known_tools: Collection[str], bootstrap_servers: str
     with suppress(AccessError):
         known_tools = {*known_tools, *read_tool_names(open_live_log(bootstrap_servers, prefix))}
     require_known_tool(name, known_tools)
+
+
+def require_existing_log(settings: Settings) -> None:
+    """Raise UsageError if the configured file log is missing. Connecting to a mistyped path would create a log."""
+    if settings.log is not None:
+        LogFile(resolve_log_path(settings.log)).close()
 
 
 def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:

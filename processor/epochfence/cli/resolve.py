@@ -16,7 +16,14 @@ import typer
 from epochfence.audit.render.messages import explain_decision
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli._line_printer import LinePrinter
-from epochfence.cli._log_options import Since, Until, fetch_tools_without_undo, format_current_options, parse_time_range
+from epochfence.cli._log_options import (
+    Since,
+    Until,
+    fetch_tools_without_undo,
+    format_current_options,
+    parse_time_range,
+    require_existing_log,
+)
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify, print_json_line
@@ -25,8 +32,6 @@ from epochfence.clients.operator import Operator
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.file.database import LogFile
-from epochfence.log.file.paths import resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.call_names import find_call_id
 from epochfence.operations.call_selection import CallFilter
@@ -112,9 +117,7 @@ def resolve(
         raise UsageError("--note needs --keep or --done")
     resolution = _choose_resolution(done=done, keep=keep)
     configure_logs()
-    if settings.log is not None:
-        # Fail on a mistyped path now, because connecting would create an empty log there.
-        LogFile(resolve_log_path(settings.log)).close()
+    require_existing_log(settings)
     request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
     if call_id is None:
         asyncio.run(resolve_many(settings, request, call_filter, reviewed, apply=apply))
