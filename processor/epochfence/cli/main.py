@@ -124,9 +124,9 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             raise UsageError("--log names a file and --bootstrap-servers a cluster: give one of them")
         if log is not None and kwargs.get("from_dir") is not None:
             raise UsageError("--log names a log and --from an export: give one of them")
-        paths = {name: expand_home(value) for name, value in kwargs.items() if isinstance(value, Path)}
+        kwargs = {name: _expand_paths(value) for name, value in kwargs.items()}
         with _override_environment(config, log):
-            return function(**{**kwargs, **paths})
+            return function(**kwargs)
 
     # Typer discovers options from the signature and annotations, so extend both.
     extra_parameters = [
@@ -136,6 +136,12 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *extra_parameters])  # type: ignore[attr-defined]
     wrapper.__annotations__ = {**function.__annotations__, **options}
     return wrapper
+
+
+def _expand_paths(value: object) -> object:
+    if isinstance(value, list):
+        return [_expand_paths(item) for item in value]
+    return expand_home(value) if isinstance(value, Path) else value
 
 
 def _prepare_commands(sub_app: typer.Typer) -> None:
