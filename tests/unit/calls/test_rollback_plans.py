@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls.rollback.plan import (
+    CallListing,
     LoadedCall,
     MissingCall,
     PendingIO,
     PlanInputs,
-    RollbackCandidate,
     RollbackScope,
     ScopeKind,
     UndoStep,
@@ -55,13 +55,13 @@ def facts_of(*calls, **facts):
 
 def entries(**times_ms):
     return [
-        RollbackCandidate(call_id, "book", at_ms, entry_number=number)
+        CallListing(call_id, "book", at_ms, entry_number=number)
         for number, (call_id, at_ms) in enumerate(times_ms.items(), 1)
     ]
 
 
 def repetition(call_id):
-    return RollbackCandidate(call_id, is_owned=lambda _: False)
+    return CallListing(call_id, is_owned=lambda _: False)
 
 
 def rollback(**times_ms):
@@ -69,7 +69,7 @@ def rollback(**times_ms):
 
 
 def one_call(call_id):
-    return RollbackScope(ScopeKind.ONE_CALL, listed=[RollbackCandidate(call_id)])
+    return RollbackScope(ScopeKind.ONE_CALL, listed=[CallListing(call_id)])
 
 
 def released(holder=OPENER, group="rollback", **fields):
@@ -103,7 +103,7 @@ def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_ca
         (rollback(o=1, i=2), (1, 2, "rollback")),
         (rollback(i=1, o=2), (1, 1, "rollback")),
         (rollback(o=1), (1, 1, "o@1")),
-        (rollback()._replace(listed=[RollbackCandidate("o"), repetition("i")]), (1, 1, "o@1")),
+        (rollback()._replace(listed=[CallListing("o"), repetition("i")]), (1, 1, "o@1")),
         (one_call("o"), (1, 1, "o@1")),
         (RollbackScope(ScopeKind.NESTED_CALLS, "o@1"), (1, 1, "o@1")),
     ],
@@ -178,19 +178,19 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
 @pytest.mark.parametrize(
     ("scope", "facts", "pending"),
     [
-        (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": RollbackCandidate("k")})),
+        (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": CallListing("k")})),
         (rollback(i=1), {"is_closed": {"k@1": None}}, PendingIO(ledgers_to_read={"k@1": None})),
         (
             rollback(k=1, i=2),
             {"calls": {"k": None}},
-            PendingIO(calls={"k": RollbackCandidate("k", "book", 1, entry_number=1)}),
+            PendingIO(calls={"k": CallListing("k", "book", 1, entry_number=1)}),
         ),
         (
             rollback(i=1, k=2),
             {"calls": {"k": None}},
-            PendingIO(calls={"k": RollbackCandidate("k", "book", 2, entry_number=2)}),
+            PendingIO(calls={"k": CallListing("k", "book", 2, entry_number=2)}),
         ),
-        (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": RollbackCandidate("tool")})),
+        (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": CallListing("tool")})),
         (rollback(), {"last_released": None}, PendingIO(needs_last_released=True)),
         (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(override_call_id="k")),
         (rollback(k=1), {"holds": {"k": HoldState({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
@@ -268,7 +268,7 @@ def test_a_repeated_call_that_stays_is_reported_once(found, holds, reasons):
 
 def test_replaced_calls_are_reported_once_and_newest_first():
     scope = rollback()._replace(replaced=entries(a=1, b=2, c=3))
-    steps = build_replaced_steps(scope, [step_of(call("a")), UndoStep(RollbackCandidate("b"), None, FORGOTTEN)])
+    steps = build_replaced_steps(scope, [step_of(call("a")), UndoStep(CallListing("b"), None, FORGOTTEN)])
     assert [(step.listed.call_id, step.blocker) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
 
 
@@ -277,7 +277,7 @@ CLAIM = ClaimPosition(None)
 
 
 def step_of(found, within=None, obstacle=None):
-    return UndoStep(RollbackCandidate(found.call.call_id), found, obstacle, within)
+    return UndoStep(CallListing(found.call.call_id), found, obstacle, within)
 
 
 @pytest.mark.parametrize(

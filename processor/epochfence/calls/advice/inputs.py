@@ -40,14 +40,14 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
     """Load the inputs that are the same for every caller."""
     if state.reason == TAKEN_BACK:
         return AdviceInputs()
+    call_log = services.call_log
     attempts = Attempts()
     if tool.finishes:
-        attempts = await services.call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
+        attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
-        lookup_found_nothing = attempts.outcome is AttemptOutcome.NO_EFFECT and not await _read_nested_calls(
-            services.call_log, state
-        )
+        has_no_direct_effect = attempts.outcome is AttemptOutcome.NO_EFFECT
+        lookup_found_nothing = has_no_direct_effect and not await _read_nested_calls(call_log, state)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
     is_past_deadline = state.reason.startswith("deadline")
@@ -73,7 +73,6 @@ def _is_standalone(run: Run) -> bool:
 
 async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
     call_log = services.call_log
-    tools = services.open_calls.tools
     if run is not None and _is_standalone(run):
         return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
     if tool.undo is None or has_no_effect(state) or isinstance(state, Escalated | UnderWay):
@@ -82,7 +81,7 @@ async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Ru
     # The undo could also remove the effect of an expired call that had the same key.
     if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):
         return False
-    return await _can_undo_nested_calls(call_log, tools, state, {state.call_id})
+    return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
 
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
@@ -102,9 +101,8 @@ async def _can_undo_nested_calls(
         state = await call_log.fetch_state(nested.call_id)
         if isinstance(state, Cancelled) or has_no_effect(state):
             continue
-        has_undo = parse_call_kind(nested.call_id) == TRANSACTION or (
-            nested.tool in tools and tools[nested.tool].undo is not None
-        )
+        tool = tools.get(nested.tool)
+        has_undo = parse_call_kind(nested.call_id) == TRANSACTION or (tool is not None and tool.undo is not None)
         if not has_undo or isinstance(state, Escalated):
             return False
         if state is not None and not await _can_undo_nested_calls(call_log, tools, state, visited):

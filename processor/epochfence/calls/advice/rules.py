@@ -115,9 +115,8 @@ def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
     if is_unwanted or inputs.has_used_all_attempts:
         return Advice.DO_NOT_REPEAT
     if not inputs.deduplicates_repeats:
-        can_be_checked = (
-            effect is ReportedEffect.UNKNOWN and inputs.is_standalone and state.reason.startswith(ERROR_PREFIX)
-        )
+        has_raised = state.reason.startswith(ERROR_PREFIX)
+        can_be_checked = effect is ReportedEffect.UNKNOWN and inputs.is_standalone and has_raised  # rule 4
         return Advice.CHECK_FIRST if can_be_checked else Advice.DO_NOT_REPEAT
     if effect is ReportedEffect.UNDER_WAY or (effect is ReportedEffect.UNKNOWN and inputs.reruns_if_no_effect):
         return Advice.REPEAT_UNCHANGED

@@ -10,7 +10,7 @@ A *refusal* is an error that shows the backend rejected the request. A tool decl
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.lease import AttemptLease
@@ -20,17 +20,11 @@ from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.nested_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import RunEvent, RunningCall, build_lookup_effect
-from epochfence.clients import tracing
+from epochfence.clients import function_runner, tracing
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt, may_appear_later, may_be_lagging_read
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.function_runner import (
-    NoEffect,
-    append_error_detail,
-    run_and_capture,
-    should_record_messages,
-    warn_unknown_outcome,
-)
+from epochfence.clients.function_runner import NoEffect, run_and_capture, warn_unknown_outcome
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
@@ -51,6 +45,12 @@ class WaitingCaller(Protocol):
 
     async def can_retry_now(self) -> bool:
         """Whether the tool may run again. Raises ClusterError."""
+
+
+class _ToolOutcome(NamedTuple):
+    result: bytes | None = None
+    error: BaseException | None = None
+    action: FailureAction = FailureAction.CONTINUE
 
 
 class FinishingAttempt:
@@ -79,11 +79,11 @@ class FinishingAttempt:
         self._may_have_prior_effect = is_retry
         """Like `_is_retry`, but also covers earlier executions within this attempt."""
         self._settled_ms = 0
+        """The time of the first error plus `settle`. Until then, a 404 may come from a lagging read."""
         self._lease = AttemptLease(call.call_log, call.ledger, running.run)
         self._before_state = before
-        self._request_count: int = (
-            running.attempt if previous is None else max(running.attempt, previous._request_count + 1)
-        )
+        earlier_requests = 0 if previous is None else previous._request_count
+        self._request_count: int = max(running.attempt, earlier_requests + 1)
         """Tool executions so far, including repeats after a rate limit, which the ledger does not count."""
         self._is_found_by_lookup = False
         self._retry_after_ms = 0
@@ -111,24 +111,26 @@ class FinishingAttempt:
                 await self._report_error(self._log_and_format_error(error), drop=action is FailureAction.DROP)
         return action
 
-    async def _run_tool(self, caller: WaitingCaller) -> tuple[bytes | None, BaseException | None, FailureAction]:
-        """Return (result, error, next action). Rate limits and read lag are waited out under the same lease."""
+    async def _run_tool(self, caller: WaitingCaller) -> _ToolOutcome:
+        """Run the tool. After a rate limit or a lagging read, wait and repeat it under the same lease."""
+        has_lookup = self._call.options.has_lookup
         while True:
             result, error = await run_and_capture(self._request.execute, self._running)
             if error is None:
-                return result, None, FailureAction.CONTINUE
+                return _ToolOutcome(result)
             failure = self._record_failure(error, caller)
-            action = choose_failure_action(failure, has_lookup=self._call.options.has_lookup)
-            if action in (FailureAction.DROP, FailureAction.STOP_WAITING) and self._call.options.has_lookup:
+            action = choose_failure_action(failure, has_lookup=has_lookup)
+            if action in (FailureAction.DROP, FailureAction.STOP_WAITING) and has_lookup:
                 result = await self._look_up(error, failure.verdict)
-                self._is_found_by_lookup = result is not None
-            if self._is_found_by_lookup:
-                return result, None, FailureAction.CONTINUE
+                if result is not None:
+                    self._is_found_by_lookup = True
+                    return _ToolOutcome(result)
             if action is not FailureAction.REPEAT:
-                return None, error, action
+                return _ToolOutcome(error=error, action=action)
             self._may_have_prior_effect |= failure.verdict is AttemptVerdict.REFUSED
             if not await self._wait_to_repeat(caller):
-                return None, error, choose_failure_action(failure._replace(is_last=True), has_lookup=False)
+                action = choose_failure_action(failure._replace(is_last=True), has_lookup=False)
+                return _ToolOutcome(error=error, action=action)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
         """Check the backend for the effect before reporting a failure.
@@ -186,9 +188,8 @@ class FinishingAttempt:
 
     def _log_and_format_error(self, error: BaseException) -> str:
         reason = warn_unknown_outcome("a tool", self._running.tool, self._running.call_id, error)
-        return append_error_detail(
-            reason, error, include_messages=should_record_messages(self._call.call_log.connection)
-        )
+        include_messages = function_runner.should_record_messages(self._call.call_log.connection)
+        return function_runner.append_error_detail(reason, error, include_messages=include_messages)
 
     async def _report_result(self, result: bytes) -> None:
         """Send the result. If the call was in doubt, tag it with how it was recovered."""
@@ -202,7 +203,7 @@ class FinishingAttempt:
             with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                 await self._call.send_success(result, FinishedBy.LATE_ANSWER)
         else:
-            await self._call.send_success(result, None)
+            await self._call.send_success(result, finished_by=None)
 
     async def _report_no_effect(self, refusal: NoEffect) -> None:
         await self._lease.stop_renewing()

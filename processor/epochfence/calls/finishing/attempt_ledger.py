@@ -33,9 +33,7 @@ def initial_attempts(opened_ms: int, timeout_ms: int) -> Attempts:
 async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> AttemptOutcome | None:
     """Read the final outcome of a call's attempts, or None if it is still undecided."""
     stored = await call_log.ledger(attempts_ledger(call_ref)).fetch_newest_entry()
-    if stored is None:
-        return None
-    return stored.outcome
+    return None if stored is None else stored.outcome
 
 
 class AttemptLedger:

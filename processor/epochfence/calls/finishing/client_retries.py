@@ -41,10 +41,10 @@ class RepeatedCall(NamedTuple):
 
     @property
     def action(self) -> RepeatAction:
-        if self.original_status is EffectStatus.FAILED or (
-            self.original_status is EffectStatus.UNKNOWN and self.is_idempotent
-        ):
+        if self.original_status is EffectStatus.FAILED:
             return RepeatAction.RUN
-        if self.original_status is EffectStatus.UNKNOWN or not self.is_retry:
+        if self.original_status is EffectStatus.UNKNOWN:
+            return RepeatAction.RUN if self.is_idempotent else RepeatAction.REJECT
+        if not self.is_retry:
             return RepeatAction.REJECT
         return RepeatAction.REPLAY if self.original_status is EffectStatus.SUCCEEDED else RepeatAction.WAIT

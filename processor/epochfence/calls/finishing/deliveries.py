@@ -136,27 +136,24 @@ class DeliveryTracker:
         self.record_client_write(delivery.environment, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count
         # Rewrite pending calls before they fall out of the read window.
-        for stale in [
-            stale for stale in self.pending.values() if stale.entry_number < self._read_position - _READ_WINDOW // 2
-        ]:
-            self.mark_pending(stale)
+        for pending in list(self.pending.values()):
+            if pending.entry_number < self._read_position - _READ_WINDOW // 2:
+                self.mark_pending(pending)
 
     def mark_pending(self, delivery: Delivery) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
         delivery.entry_number = self._read_position
         self._peer_requests.pop(delivery.call_id, None)
         self.pending[delivery.call_id] = delivery
-        return self._append_in_background(
-            CallUnreported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
-        )
+        entry = CallUnreported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
+        return self._append_in_background(entry)
 
     def mark_received(self, delivery: Delivery) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
         if self.pending.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
-            self._append_in_background(
-                CallReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
-            )
+            entry = CallReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
+            self._append_in_background(entry)
 
     def record_client_write(self, environment: str, digest: str) -> None:
         """Mark the account's latest peer request as followed by a different write, so that a repeat is no retry."""
@@ -169,7 +166,6 @@ class DeliveryTracker:
         return build_delivery_metadata(delivery, self._replica_id, requested_at_ms)
 
     def _append_in_background(self, entry: ConversationEntry) -> "asyncio.Task[None]":
-
         async def append() -> None:
             async with self._write_lock:
                 await retry(partial(self._ledger.append, entry, keep_ms=DELIVERY_RETENTION_S * 1000))
@@ -194,7 +190,7 @@ class DeliveryTracker:
             for index, delivery in enumerate(reversed(list(self.pending.values()))):
                 if index >= _MAX_PENDING or delivery.age_s > DELIVERY_RETENTION_S:
                     self.pending.pop(delivery.call_id, None)
-                elif delivery.arguments is None:
+                elif delivery.arguments is None:  # its call has not been read yet
                     await self.read_outcome(delivery)
                     self.watch(delivery)
 
@@ -231,13 +227,13 @@ class DeliveryTracker:
         delivery = existing or Delivery(
             entry.call_id,
             entry.tool,
-            at_s,
-            stored.digest,
-            stored.environment,
-            stored.stable_name,
-            stored.timeout_ms,
-            stored.has_write_after,
-            stored.refused_for,
+            requested_at_s=at_s,
+            digest=stored.digest,
+            environment=stored.environment,
+            lasting=stored.stable_name,
+            timeout_ms=stored.timeout_ms,
+            has_write_after=stored.has_write_after,
+            refused_for=stored.refused_for,
         )
         delivery.entry_number = record.number
         if isinstance(entry, CallUnreported):
@@ -255,7 +251,8 @@ class DeliveryTracker:
 
         If that replica has died, its call is marked as pending instead.
         """
-        for other in [other for other in self._peer_requests.values() if other.digest == delivery.digest][::-1]:
+        duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
+        for other in reversed(duplicates):
             if other.entry_number > delivery.entry_number or other.lasting != delivery.lasting:
                 continue
             await self.read_outcome(other)
@@ -292,9 +289,8 @@ class DeliveryTracker:
     async def _watch(self, delivery: Delivery) -> None:
         while delivery.age_s < DELIVERY_RETENTION_S - 1:
             wait_s = await self._apply_state(delivery, await self._call_log.fetch_state(delivery.call_id))
-            until_s = (
-                asyncio.get_running_loop().time() + wait_s if wait_s else delivery.requested_at_s + DELIVERY_RETENTION_S
-            )
+            expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
+            until_s = asyncio.get_running_loop().time() + wait_s if wait_s else expires_s
             async with aclosing(self._call_log.watch_states(delivery.call_id, until_s)) as states:
                 async for state in states:
                     await self._apply_state(delivery, state)
@@ -313,9 +309,8 @@ class DeliveryTracker:
         delivery.arguments = tool_call.arguments
         _, undo = await self._call_log.fetch_with_undo(state)
         if undo is not None:
-            delivery.set_outcome(
-                EffectStatus.FAILED if has_no_effect(undo) else EffectStatus.UNKNOWN, b"it was rolled back"
-            )
+            status = EffectStatus.FAILED if has_no_effect(undo) else EffectStatus.UNKNOWN
+            delivery.set_outcome(status, b"it was rolled back")
         elif isinstance(state, Committed):
             self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)
         elif has_no_effect(state):
@@ -323,16 +318,12 @@ class DeliveryTracker:
         elif delivery.status is EffectStatus.RUNNING:
             initial = initial_attempts(tool_call.occurred_at_ms, delivery.timeout_ms)
             attempts, _ = await AttemptLedger(self._call_log, to_call_ref(state), initial).read()
-            remaining_ms = (
-                max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS) - self._call_log.now_ms()
-            )
-            if (
-                isinstance(state, Permit | Compensating)
-                and attempts.outcome in (None, AttemptOutcome.KEPT)
-                and remaining_ms > 0
-            ):
+            result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
+            remaining_ms = result_due_ms - self._call_log.now_ms()
+            may_succeed = isinstance(state, Permit | Compensating) and attempts.outcome in (None, AttemptOutcome.KEPT)
+            if may_succeed and remaining_ms > 0:
                 return remaining_ms / 1000
-            if delivery.status is EffectStatus.RUNNING:
+            if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
                 delivery.set_outcome(EffectStatus.UNKNOWN)
         return 0
 

@@ -42,7 +42,11 @@ def target_digest(target: bytes | None) -> str | None:
 
 
 _DedupKey = tuple[str, str | None, str | None]
-"""(tool, target digest, parent call_id)"""
+_RequestRecord = LedgerRecord[CallRequested]
+
+
+def _to_dedup_key(request: CallRequested) -> _DedupKey:
+    return request.tool, request.request_digest, request.parent_id
 
 
 @dataclass(slots=True)
@@ -52,7 +56,7 @@ class DuplicateIndex:
     incarnation: int | None
     entry_count: int = 0
     last_used_ms: int = 0
-    requests_by_key: dict[_DedupKey, list[LedgerRecord[CallRequested]]] = field(default_factory=dict)
+    requests_by_key: dict[_DedupKey, list[_RequestRecord]] = field(default_factory=dict)
     """Oldest first."""
     abandoned_at: dict[str, int] = field(default_factory=dict)
     """call_id -> number of the first ledger entry that marks the call as abandoned."""
@@ -71,37 +75,36 @@ class DuplicateIndex:
         self.entry_count = record.number
         entry = record.entry
         if isinstance(entry, CallRequested):
-            self._record_key(entry)
-        if isinstance(entry, CallRequested) and entry.request_digest is not None:
-            key = entry.tool, entry.request_digest, entry.parent_id
-            duplicates = self.requests_by_key.setdefault(key, [])
-            self.first_positions.setdefault((key, entry.first_id), len(duplicates))
-            # If the call has expired from the log, this request reopens it.
-            self.succeeded.discard(entry.call_id)
-            duplicates.append(LedgerRecord(record.number, record.at_ms, entry))
+            self._add_request(LedgerRecord(record.number, record.at_ms, entry))
         elif isinstance(entry, CallUnreported):
             self.abandoned_at.setdefault(entry.call_id, record.number)
         elif isinstance(entry, CallReported):
             self.reported.add(entry.call_id)
 
-    def _record_key(self, entry: CallRequested) -> None:
-        key = entry.tool, entry.request_digest, entry.parent_id
-        if self.key_by_call_id.setdefault(entry.call_id, key) != key:
-            self.key_by_call_id[entry.call_id] = None
+    def _add_request(self, record: _RequestRecord) -> None:
+        request = record.entry
+        key = _to_dedup_key(request)
+        if self.key_by_call_id.setdefault(request.call_id, key) != key:
+            self.key_by_call_id[request.call_id] = None
+        if request.request_digest is not None:
+            duplicates = self.requests_by_key.setdefault(key, [])
+            self.first_positions.setdefault((key, request.first_id), len(duplicates))
+            duplicates.append(record)
+            self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
-    def duplicates_before(self, request: CallRequested) -> Iterator[LedgerRecord[CallRequested]]:
+    def duplicates_before(self, request: CallRequested) -> Iterator[_RequestRecord]:
         """Yield the duplicates that precede this call's first request, newest first."""
-        key = request.tool, request.request_digest, request.parent_id
+        key = _to_dedup_key(request)
         duplicates = self.requests_by_key.get(key, [])
         end = self.first_positions.get((key, request.first_id), len(duplicates))
-        return map(duplicates.__getitem__, reversed(range(end)))
+        return (duplicates[position] for position in reversed(range(end)))
 
-    def abandoned_before(self, request: CallRequested) -> list[LedgerRecord[CallRequested]]:
+    def abandoned_before(self, request: CallRequested) -> list[_RequestRecord]:
         """Return the unreported duplicates that were abandoned before this call's first request, newest first."""
         unreported = self.abandoned_at.keys() - self.reported
         if not unreported:
             return []
-        key = request.tool, request.request_digest, request.parent_id
+        key = _to_dedup_key(request)
         position = self.first_positions.get((key, request.first_id))
         if position is not None:
             request_number = self.requests_by_key[key][position].number
@@ -111,24 +114,19 @@ class DuplicateIndex:
     def directly_follows_abandoned(self, request: CallRequested, first_id: str) -> bool:
         """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
         earlier = next(self.duplicates_before(request), None)
-        key = request.tool, request.request_digest, request.parent_id
+        key = _to_dedup_key(request)
         position = self.first_positions.get((key, request.first_id))
         if earlier is None or position is None or earlier.entry.first_id != first_id:
             return False
         abandoned_at = self.abandoned_at.get(earlier.entry.call_id)
         return abandoned_at is not None and abandoned_at < self.requests_by_key[key][position].number
 
-    def duplicates_since_abandoned(
-        self, request: CallRequested, abandoned_id: str
-    ) -> list[LedgerRecord[CallRequested]]:
+    def duplicates_since_abandoned(self, request: CallRequested, abandoned_id: str) -> list[_RequestRecord]:
         """Return the duplicates that were requested after `abandoned_id` was abandoned, newest first."""
         abandoned_at = self.abandoned_at.get(abandoned_id, self.entry_count)
-        duplicates = self.requests_by_key.get((request.tool, request.request_digest, request.parent_id), [])
-        return [
-            later
-            for later in duplicates[::-1]
-            if later.number > abandoned_at and later.entry.first_id != request.first_id
-        ]
+        duplicates = self.requests_by_key.get(_to_dedup_key(request), [])
+        later = (record for record in reversed(duplicates) if record.number > abandoned_at)
+        return [record for record in later if record.entry.first_id != request.first_id]
 
 
 class DuplicateDetector:
@@ -153,12 +151,12 @@ class DuplicateDetector:
                 continue
             if await self._call_log.may_have_effect(later.entry.call_id):
                 return later.entry.first_id
+        # Rule 1: check the latest duplicate whose tool may have started, then all abandoned ones.
         for earlier in index.duplicates_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
             if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.abandoned_at:
-                # Its caller received the result (rule 2).
-                break
+                break  # its caller received the result (rule 2)
             state = await self._fetch_state_unless_awaited(earlier, index, tool)
             if await self._has_unreported_effect(state, index, tool):
                 return earlier.entry.first_id
@@ -178,9 +176,8 @@ class DuplicateDetector:
         if head.accepted and head.count == index.entry_count + 1:
             index.apply(LedgerRecord(head.count, head.now_ms, request))  # the only new entry is that of this request
         else:
-            for record in await self._call_log.ledger(ledgers.conversation(conversation)).read_records(
-                head, index.entry_count
-            ):
+            ledger = self._call_log.ledger(ledgers.conversation(conversation))
+            for record in await ledger.read_records(head, index.entry_count):
                 index.apply(record)
         return index
 
@@ -229,7 +226,7 @@ class DuplicateDetector:
             self._indexes.popitem(last=False)
 
     async def _fetch_state_unless_awaited(
-        self, earlier: LedgerRecord[CallRequested], index: DuplicateIndex, tool: Tool
+        self, earlier: _RequestRecord, index: DuplicateIndex, tool: Tool
     ) -> CallState | None:
         """Return the call's state, or None if a caller in this process is still waiting for it.
 
@@ -257,9 +254,8 @@ class DuplicateDetector:
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned_at
             return is_abandoned and await self._call_log.fetch_with_undo(state) == (state, None)
         if isinstance(state, Compensating | Escalated):
-            return effect_may_remain(
-                finish_options(tool), await read_attempt_outcome(self._call_log, to_call_ref(state))
-            )
+            outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
+            return effect_may_remain(finish_options(tool), outcome)
         return isinstance(state, Permit)
 
 

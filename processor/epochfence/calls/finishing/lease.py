@@ -20,6 +20,7 @@ from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.system.lazy_timer import LazyTimer
 
 _MIN_FINISHING_LEASE_MS = 2_000
+_MIN_TAKEOVER_LEASE_MS = 100
 _MAX_TAKEOVER_LEASE_MS = 4_000
 _LEASES_PER_TIMEOUT = 4
 _AGE_TO_LEASE_RATIO = 8
@@ -29,7 +30,7 @@ def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
     """Return the lease duration. It is short for a call that is undone at its deadline, to leave time for a retry."""
     if finishes:
         return max(timeout_ms, _MIN_FINISHING_LEASE_MS)
-    return min(max(timeout_ms // _LEASES_PER_TIMEOUT, 100), _MAX_TAKEOVER_LEASE_MS)
+    return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
 
 class AttemptLease:
@@ -54,11 +55,8 @@ class AttemptLease:
         expires_ms = self._call_log.now_ms() + self._duration_ms
         self._run.restart_timeout(self._run.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
-        return (
-            attempts.started_count == attempt_number
-            and attempts.outcome is None
-            and self._is_confirmed_in_time(requested_at_s, expires_ms)
-        )
+        is_current = attempts.started_count == attempt_number and attempts.outcome is None
+        return is_current and self._is_confirmed_in_time(requested_at_s, expires_ms)
 
     async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
@@ -66,9 +64,8 @@ class AttemptLease:
         requested_at_s = asyncio.get_running_loop().time()
         expires_ms = self._call_log.now_ms() + self._duration_ms
         self._run.restart_timeout(tool.longest_ms / 1000)
-        updated = self._with_landing_time(
-            rules.start_attempt(snapshot.attempts, expires_ms, tool.settle_ms), self._duration_ms
-        )
+        started = rules.start_attempt(snapshot.attempts, expires_ms, tool.settle_ms)
+        updated = self._with_landing_time(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
         if not self._is_confirmed_in_time(requested_at_s, expires_ms):
@@ -85,10 +82,8 @@ class AttemptLease:
         return self._call_log.now_ms() < expires_ms and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        due_s = self._run.deadline_s
-        if not self._ledger.finishes:
-            # Renew halfway through the lease.
-            due_s = asyncio.get_running_loop().time() + self._duration_ms / 2_000
+        half_life_s = self._duration_ms / 1000 / 2
+        due_s = self._run.deadline_s if self._ledger.finishes else asyncio.get_running_loop().time() + half_life_s
         self._first_renewal_timer = LazyTimer(due_s, self._start_renewals)
 
     async def __aexit__(self, *_: object) -> None:
@@ -114,7 +109,7 @@ class AttemptLease:
             with suppress(ClusterError):
                 if (await self._renew(duration_ms)).outcome is not None:
                     return
-            await asyncio.sleep(duration_ms / 2_000)
+            await asyncio.sleep(duration_ms / 1000 / 2)
 
     async def _renew(self, duration_ms: int) -> Attempts:
         expires_ms = self._call_log.now_ms() + duration_ms
@@ -130,6 +125,5 @@ class AttemptLease:
         if self._ledger.finishes:
             return attempts
         remaining_s = self._run.latest_deadline_s(duration_ms / 1000) - asyncio.get_running_loop().time()
-        return rules.extend_landing_time(
-            attempts, self._call_log.now_ms() + round(remaining_s * 1000) + self._run.tool.settle_ms
-        )
+        deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
+        return rules.extend_landing_time(attempts, deadline_ms + self._run.tool.settle_ms)

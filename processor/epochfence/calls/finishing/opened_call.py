@@ -5,6 +5,7 @@ the backend for the call's effect.
 """
 
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -80,14 +81,11 @@ class OpenedCall:
 
     async def send_refusal(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
-        try:
-            decision = await self._send(Outcome.FAILURE, payload, "", new_id())
-        except TooLargeError:
-            pass
-        else:
+        with suppress(TooLargeError):
+            decision = await self._send(Outcome.FAILURE, payload, reason="", execution_id=new_id())
             if decision.reason is not Reason.OVERSIZED:
                 return
-        await self._send(Outcome.FAILURE, None, "", new_id())
+        await self._send(Outcome.FAILURE, payload=None, reason="", execution_id=new_id())
 
     async def send_unknown(self, reason: str) -> None:
         """Report that the outcome is unknown. This fences the call, which dispatches its compensation."""
@@ -106,10 +104,8 @@ class OpenedCall:
         now_ms = call_log.connection.now_ms()
         event = Result(new_id(reason), call_id, 1, incarnation, execution_id, outcome, payload, call_log.source, now_ms)
         with call_log.connection.watch(call_id) as watch:
-            committed = await retry(
-                partial(submit_event, call_log.connection, watch, event, call_log.answer_timeout_ms)
-            )
-        return committed.decision
+            submit = partial(submit_event, call_log.connection, watch, event, call_log.answer_timeout_ms)
+            return (await retry(submit)).decision
 
 
 def finish_options(tool: Tool) -> FinishOptions:
@@ -174,9 +170,8 @@ class LookupRunner:
         except NoAnswer:
             raise
         except Exception as error:
-            log.warning(
-                "a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **locate_error(error)
-            )
+            location = locate_error(error)
+            log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **location)
             raise
         finally:
             self._next_lookup_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, self._count)

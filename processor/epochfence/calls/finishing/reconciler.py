@@ -98,12 +98,9 @@ class Reconciler:
         else:
             dispatched = self._recovery.require_live_call(self._run).undo_decision
             assert dispatched is not None, "a compensation has its decision"
-            result_seq = None
-            if action is FinishingAction.KEEP:
-                result_seq = dispatched.decision.seq
-            await self._call.ledger.compare_and_set(
-                snapshot, rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
-            )
+            result_seq = dispatched.decision.seq if action is FinishingAction.KEEP else None
+            updated = rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
+            await self._call.ledger.compare_and_set(snapshot, updated)  # `reconcile` rereads to see who won
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_last: bool) -> None:
         """Run `lookup` and send any result. That starts a new epoch, whose compensation gets it as `evidence`."""
@@ -128,11 +125,10 @@ class Reconciler:
         connection = self._call_log.connection
         incarnation, epoch = self._run.token
         event_id = new_id(format_kept_reason(attempts.result_seq))
-        outcome_fields = KEPT_EXECUTION_ID, Outcome.OK, None
-        sender_fields = self._call_log.source, connection.now_ms()
-        await connection.append(
-            Compensation(event_id, self._run.call_id, epoch, incarnation, *outcome_fields, *sender_fields)
-        )
+        call_id, source = self._run.call_id, self._call_log.source
+        now_ms = connection.now_ms()
+        event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
+        await connection.append(event)
         raise NoAnswer
 
 

@@ -60,8 +60,8 @@ async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
     await call.send_refusal(refusal.payload)
     state = await call_log.fetch_state(call.ref.call_id)
     if isinstance(state, Escalated) and not isinstance(state, Kept):
-        call_fields = state.call_id, state.epoch, state.incarnation
-        sender_fields = call_log.source, call_log.connection.now_ms()
-        await call_log.connection.append(
-            Timeout(new_id(ReasonCode.LATE_RESULT), *call_fields, Cause.OPERATOR, *sender_fields)
-        )
+        now_ms = call_log.connection.now_ms()
+        event_id = new_id(ReasonCode.LATE_RESULT)
+        call_id, source = state.call_id, call_log.source
+        event = Timeout(event_id, call_id, state.epoch, state.incarnation, Cause.OPERATOR, source, now_ms)
+        await call_log.connection.append(event)

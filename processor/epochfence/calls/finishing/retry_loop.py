@@ -5,6 +5,9 @@ it waits, searches the backend with the tool's `lookup`, or starts another attem
 the same loop, even after the call is fenced. A caller that runs out of time fences the call (times it out in the log),
 and `Reconciler` takes over.
 
+Example: an idempotent `charge_card` raises ConnectionError, and its `lookup` finds no charge. After a backoff, attempt
+2 resends the request with the same idempotency key. Its result commits the call, and the caller never sees the error.
+
 `Permit` is the state of an open call that is not yet fenced. A *slot* reserves a thread for the tool. `_ms` timestamps
 use the log's clock, and `_s` timestamps use the event loop's.
 """
@@ -65,10 +68,9 @@ class RetryLoop:
     ) -> None:
         ref = CallRef(run.call_id, run.incarnation)
         timeout_ms, _ = run.tool.timeouts_of(tool_call.timeout_ms)
-        ledger = AttemptLedger(
-            services.call_log, ref, initial_attempts(services.get_opened_ms(run.call_id), timeout_ms)
-        )
-        call = OpenedCall(services.call_log, run.tool, ref, ledger, CLAIMS_LABEL in tool_call.labels)
+        initial = initial_attempts(services.get_opened_ms(run.call_id), timeout_ms)
+        ledger = AttemptLedger(services.call_log, ref, initial)
+        call = OpenedCall(services.call_log, run.tool, ref, ledger, has_resources=CLAIMS_LABEL in tool_call.labels)
         self._services = services
         self._request = request
         self._prerequisites = prerequisites
@@ -99,10 +101,8 @@ class RetryLoop:
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened. A delayed start must record its lease explicitly."""
         self._has_started = True
-        self._spawn_attempt(
-            self._run_first_attempt(free_resources, is_delayed=is_delayed),
-            self._prerequisites.admission.hand_over_slot(),
-        )
+        slot = self._prerequisites.admission.hand_over_slot()
+        self._spawn_attempt(self._run_first_attempt(free_resources, is_delayed=is_delayed), slot)
 
     async def join(self) -> RunOutcome:
         """Wait for a call that another request opened.
@@ -140,12 +140,8 @@ class RetryLoop:
 
     async def can_retry_now(self) -> bool:
         """Whether the running attempt may execute the tool again."""
-        is_wanted = (
-            self._can_retry
-            and not self._is_cancelled
-            and self.run.cancel_task is None
-            and not self.run.rejects_nested_calls
-        )
+        is_cancelled = self._is_cancelled or self.run.cancel_task is not None
+        is_wanted = self._can_retry and not is_cancelled and not self.run.rejects_nested_calls
         return is_wanted and self._loop.time() < self._deadline_s and await self._prerequisites.prepare_retry(self.run)
 
     async def wait(self, state: CallState) -> RunOutcome:
@@ -168,11 +164,12 @@ class RetryLoop:
                 continue
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
+            stops_recovery = action in (FinishingAction.CLOSE, FinishingAction.UNDO, FinishingAction.ESCALATE)
             if action in _OUTCOME_BY_ACTION and inputs.attempts.outcome is None:
-                await self._call.ledger.compare_and_set(
-                    self._snapshot, rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
-                )
-            elif action in (*_OUTCOME_BY_ACTION, FinishingAction.ESCALATE) and not self._has_stale_escalation(state):
+                # Another process may be starting an attempt, so record the outcome first. The next pass sees who won.
+                updated = rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
+                await self._call.ledger.compare_and_set(self._snapshot, updated)
+            elif stops_recovery and not self._has_stale_escalation(state):
                 return await self._fence_if_open(state)
             elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:
                 return state
@@ -214,9 +211,8 @@ class RetryLoop:
 
     def _has_stale_escalation(self, state: CallState) -> bool:
         """Whether the call is escalated but will close automatically, as happens after all replicas were down."""
-        return isinstance(state, Escalated) and rules.closes_automatically(
-            self._call.options, self._snapshot.attempts.outcome
-        )
+        outcome = self._snapshot.attempts.outcome
+        return isinstance(state, Escalated) and rules.closes_automatically(self._call.options, outcome)
 
     def _to_loop_time_s(self, at_ms: int | None) -> float:
         """Convert a log timestamp to event loop time, adding 1 ms so as not to wake early. None means never."""
@@ -252,23 +248,26 @@ class RetryLoop:
         if was_running and not open_calls.is_tool_running(call_id):
             # The attempt finished during the first read, which may therefore be stale.
             await self._read_ledgers()
-        is_parent_finished = self.run.parent is not None and self.run.parent.rejects_nested_calls
-        has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
         inputs = FinishingInputs(
             self._snapshot.attempts,
             self._call.call_log.now_ms(),
             has_result=self._has_result or self.run.phase is RunPhase.SUCCEEDED,
             is_running_locally=open_calls.is_tool_running(call_id),
-            can_retry=self.can_wait_ms(self._snapshot.attempts.retry_after_ms - self._call.call_log.now_ms())
-            and self._call.tool.has_attempt_after(self._snapshot.attempts.started_count)
-            and not is_parent_finished
-            and not has_lost_resources,
+            can_retry=self._can_start_another_attempt(state),
             opened_ms=self._tool_call.occurred_at_ms,
             has_attempted=self._latest_attempt is not None,
             retry_at_ms=_NEVER_MS if self._is_waiting_for_slot else self._retry_at_ms,
             has_started=self._has_started,
         )
         return self._lookups.with_lookup_times(inputs)
+
+    def _can_start_another_attempt(self, state: CallState) -> bool:
+        attempts = self._snapshot.attempts
+        has_time_left = self.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
+        has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
+        is_parent_finished = self.run.parent is not None and self.run.parent.rejects_nested_calls
+        has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
+        return has_time_left and has_attempts_left and not is_parent_finished and not has_lost_resources
 
     async def _read_ledgers(self) -> None:
         """Refresh the call's start entry and attempt state. If it was cancelled, record that outcome first."""
@@ -319,7 +318,7 @@ class RetryLoop:
             result = await self._await_interruptibly(self._lookups.run(effect, running.attempt), self._deadline_s)
         except NoEffect as refusal:
             await report_refusal(self._services, self._call, running, refusal)
-        except Exception:  # noqa: BLE001 - the user's `lookup` cannot tell, so the doubt stays
+        except Exception:  # noqa: BLE001 - a failed lookup leaves the call in doubt
             return
         else:
             if result is not None:
@@ -357,28 +356,25 @@ class RetryLoop:
             self._next_slot = None
 
     async def _fence_if_open(self, state: CallState) -> RunOutcome:
-        call_log, history = self._call.call_log, self._history
+        """Fence the call, citing the latest attempt's error if there is one, and return its new state."""
+        if not isinstance(state, Permit):
+            return state
+        call_log = self._call.call_log
         now_ms = call_log.connection.now_ms()
         is_rolled_back = self._snapshot.attempts.outcome is AttemptOutcome.ROLLED_BACK
-        has_raised = self._latest_attempt is not None and self._latest_attempt.error_reason != ""
-        if isinstance(state, Permit) and self._latest_attempt is not None and has_raised and not is_rolled_back:
+        if self._latest_attempt is not None and self._latest_attempt.error_reason and not is_rolled_back:
             await self._call.send_unknown(self._latest_attempt.error_reason)
-            state = require_known(
-                await history.submit(
-                    build_state_query(state.call_id, call_log.source, now_ms), call_log.answer_timeout_ms
-                )
-            )
-        elif isinstance(state, Permit):
+            event = build_state_query(state.call_id, call_log.source, now_ms)
+        else:
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
-            fence = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, call_log.source, now_ms)
-            state = require_known(await history.submit(fence, call_log.answer_timeout_ms))
+            event = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, call_log.source, now_ms)
+        state = require_known(await self._history.submit(event, call_log.answer_timeout_ms))
         assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
 
     # ---- attempts ----------------------------------------------------------------------------------------------------
 
     def _spawn_attempt(self, attempt: Coroutine[Any, Any, None], slot: ThreadSlot | None) -> None:
-
         async def run_in_slot() -> None:
             try:
                 await attempt

@@ -109,26 +109,20 @@ def next_step(options: FinishOptions, inputs: FinishingInputs) -> FinishingStep:
             return FinishingStep(FinishingAction.WAIT, lease_end_ms(inputs.attempts))
         return FinishingStep(FinishingAction.CLOSE)
     # A lookup that found nothing after the last request could have landed proves that there is no effect.
-    if (
-        not is_running
-        and options.has_lookup
-        and inputs.last_empty_lookup_ms >= settled_at_ms(inputs.attempts, options.settle_ms)
-    ):
+    settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
+    if not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= settled_ms:
         if inputs.can_retry and inputs.now_ms < inputs.attempts.retry_after_ms:
             return FinishingStep(FinishingAction.WAIT, inputs.attempts.retry_after_ms)
         return FinishingStep(FinishingAction.RERUN if inputs.can_retry else FinishingAction.CLOSE)
 
     schedule = _schedule_actions(options, inputs, is_running=is_running)
     if not schedule and not inputs.is_running_locally:
-        return FinishingStep(
-            FinishingAction.UNDO if options.has_undo or inputs.has_nested_calls else FinishingAction.ESCALATE
-        )
+        can_undo = options.has_undo or inputs.has_nested_calls
+        return FinishingStep(FinishingAction.UNDO if can_undo else FinishingAction.ESCALATE)
     if not schedule:
         return FinishingStep(FinishingAction.WAIT)
-    action = min(schedule, key=schedule.__getitem__)
-    if schedule[action] <= inputs.now_ms:
-        return FinishingStep(action)
-    return FinishingStep(FinishingAction.WAIT, schedule[action])
+    action, due_ms = min(schedule.items(), key=lambda item: item[1])
+    return FinishingStep(action) if due_ms <= inputs.now_ms else FinishingStep(FinishingAction.WAIT, due_ms)
 
 
 def _schedule_actions(
@@ -166,16 +160,12 @@ def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
 
 def lease_end_ms(attempts: Attempts) -> int:
     """Return when the running attempt's process is presumed dead, or 0 if no attempt is running."""
-    if not attempts.lease_until_ms:
-        return 0
-    return attempts.lease_until_ms + LEASE_MARGIN_MS
+    return attempts.lease_until_ms + LEASE_MARGIN_MS if attempts.lease_until_ms else 0
 
 
 def settled_at_ms(attempts: Attempts, settle_ms: int) -> int:
     """Return the time after which no attempt's request can land, unless a lease is renewed."""
-    running_settles_ms = 0
-    if attempts.lease_until_ms:
-        running_settles_ms = attempts.lease_until_ms + settle_ms
+    running_settles_ms = attempts.lease_until_ms + settle_ms if attempts.lease_until_ms else 0
     return max(attempts.lands_until_ms, running_settles_ms)
 
 
@@ -185,9 +175,7 @@ def reserved_until_ms(options: FinishOptions, retry_at_ms: int) -> int:
     This keeps other processes from closing the call during the backoff. A tool with a lookup does not need it, because
     they then close the call only if it had no effect.
     """
-    if options.has_lookup or not options.is_idempotent:
-        return 0
-    return retry_at_ms + LEASE_MARGIN_MS
+    return retry_at_ms + LEASE_MARGIN_MS if options.is_idempotent and not options.has_lookup else 0
 
 
 def effect_may_remain(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
@@ -235,23 +223,17 @@ def end_attempt(attempts: Attempts, attempt_number: int, lands_until_ms: int, re
         lands_until_ms=max(attempts.lands_until_ms, lands_until_ms),
         retry_after_ms=max(attempts.retry_after_ms, retry_after_ms),
     )
-    if attempt_number == attempts.started_count:
-        return replace(updated, lease_until_ms=0)
-    return updated
+    return replace(updated, lease_until_ms=0) if attempt_number == attempts.started_count else updated
 
 
 def mark_refused(attempts: Attempts, attempt_number: int) -> Attempts:
     """Record that neither this attempt nor an earlier one had an effect. Ignored if a newer one has started."""
-    if attempt_number == attempts.started_count:
-        return set_outcome(attempts, AttemptOutcome.NO_EFFECT)
-    return attempts
+    return set_outcome(attempts, AttemptOutcome.NO_EFFECT) if attempt_number == attempts.started_count else attempts
 
 
 def mark_dropped(attempts: Attempts, attempt_number: int) -> Attempts:
     """Abandon forward recovery, unless a newer attempt has started and may still succeed."""
-    if attempt_number == attempts.started_count:
-        return set_outcome(attempts, AttemptOutcome.DROPPED)
-    return attempts
+    return set_outcome(attempts, AttemptOutcome.DROPPED) if attempt_number == attempts.started_count else attempts
 
 
 def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:

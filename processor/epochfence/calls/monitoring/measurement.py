@@ -62,9 +62,7 @@ class Stopwatch:
 
 
 def _to_outcome_label(outcome: RunOutcome | None) -> str:
-    if outcome is None:
-        return "error"
-    return next(
-        (label for outcome_type, label in _LABEL_BY_OUTCOME_TYPE.items() if isinstance(outcome, outcome_type)),
-        "given_up",
-    )
+    for outcome_type, label in _LABEL_BY_OUTCOME_TYPE.items():
+        if isinstance(outcome, outcome_type):
+            return label
+    return "error" if outcome is None else "given_up"

@@ -143,10 +143,8 @@ class Monitor:
         return backlog
 
     def log_close_timeout(self) -> None:
-        log.warning(
-            "close_timeout is over: open work is left to another replica or the next start",
-            **self._summarize_open_work(),
-        )
+        work = self._summarize_open_work()
+        log.warning("close_timeout is over: open work is left to another replica or the next start", **work)
 
     def mark_closed(self) -> None:
         self._closing_reason = "the fence is closed"

@@ -4,6 +4,9 @@ An open call is aborted, which triggers its compensation. A successful call cann
 *undo call* with a deterministic id. That call is opened and immediately cancelled, which makes the processor dispatch a
 durable compensation that any replica can run.
 
+Example: `book_flight` has succeeded and `book_hotel` is still running. The rollback aborts `book_hotel` and waits for
+its compensation. It then opens and cancels an undo call for `book_flight`, whose compensation cancels the flight.
+
 A parent's compensation plans the rollback of its own nested calls. Undoing one call therefore only stores that call's
 undo, and everything that follows from it survives a crash.
 
@@ -34,17 +37,9 @@ from epochfence.calls.identity import build_run_id
 from epochfence.calls.labels import get_user_labels
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollback import holding
+from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger
-from epochfence.calls.rollback.plan import (
-    LoadedCall,
-    MissingCall,
-    RollbackCandidate,
-    RollbackScope,
-    ScopeKind,
-    UndoStep,
-    find_retained_shared_calls,
-)
+from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, RollbackScope, ScopeKind, UndoStep
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_outcome, run_in_batches
@@ -58,23 +53,12 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Esca
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
 from epochfence.errors import LogError, UsageError
-from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, CallRolledBack, to_label
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import (
-    CLAIMS_LABEL,
-    CONVERSATION_LABEL,
-    ORDER_LABEL,
-    PARENT_LABEL,
-    SUCCESS_LABEL,
-    UNDOES_LABEL,
-    get_undo_target,
-    parse_success_seq,
-    parse_undo_order,
-    to_undo_id,
-)
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, CONVERSATION_LABEL, PARENT_LABEL, to_undo_id
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 
@@ -169,13 +153,13 @@ class RollbackExecutor:
     async def _read_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
         with suppress(LogError):
             labels = (await self._call_log.fetch_tool_call(*undo)).labels
-            call_id = get_undo_target(undo.call_id, labels) or undo.call_id
-            seq = parse_success_seq(labels)
+            call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
+            seq = relations.parse_success_seq(labels)
             if seq is None:
                 state = await self._call_log.fetch_state(call_id)
             else:
                 state = await self._call_log.fetch_state_at(call_id, seq)
-            order = parse_undo_order(labels)
+            order = relations.parse_undo_order(labels)
             if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
                 return SuccessfulCall(state, await self._call_log.fetch_tool_call(call_id, state.incarnation))
         return None
@@ -187,11 +171,10 @@ class RollbackExecutor:
         first_id = call_id
         run_number = 1
         state = await self._call_log.fetch_state(call_id)
-        while (
-            isinstance(state, Failed)
-            and (state := await self._call_log.fetch_state(build_run_id(first_id, run_number))) is not None
-        ):
-            call_id = state.call_id
+        while isinstance(state, Failed):
+            state = await self._call_log.fetch_state(build_run_id(first_id, run_number))
+            if state is not None:
+                call_id = state.call_id
             run_number += 1
         return call_id
 
@@ -200,12 +183,10 @@ class RollbackExecutor:
 
         The report also lists the keyed calls that were released: those still held, and those opened by others.
         """
-        listed = RollbackCandidate(await self.find_latest_run_id(call_id))
-        loader = PlanLoader(
-            self._call_log,
-            RollbackScope(ScopeKind.ONE_CALL, listed=[listed], requester_ids=requester_ids),
-            is_preview=True,
-        )
+        listed = CallListing(await self.find_latest_run_id(call_id))
+        scope = RollbackScope(ScopeKind.ONE_CALL, listed=[listed], requester_ids=requester_ids)
+        # A preview is enough, because the call's own compensation rolls back its nested calls.
+        loader = PlanLoader(self._call_log, scope, is_preview=True)
         steps = await loader.load_steps()
         await self._wait_for_running_parents(steps, requester_ids)
         step = next((step for step in steps if step.listed.call_id == listed.call_id), None)
@@ -231,15 +212,14 @@ class RollbackExecutor:
         The report is like that of `undo`, plus the keyed calls whose results the transaction only reused.
         """
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
-        result = UndoResult(
-            call.call_id, call.tool, await self._wait_for_undo(self._call_log.watch_states(call.call_id), call)
-        )
+        blocker = await self._wait_for_undo(self._call_log.watch_states(call.call_id), call)
         nested = self._preview_nested_calls(LoadedCall(aborted, call))
         transaction = RollbackParent(to_call_ref(aborted), nested.scope.group, is_resumed=False)
         # These undos may need a resource that the enclosing tool holds, so waiting for them could deadlock.
         may_be_blocked = await self._read_wait_limits_s(transaction, await nested.load_steps())
         released = await self._finish_released_calls(nested, excluded_ids=may_be_blocked)
-        return build_report([result, *released, *find_retained_shared_calls(await nested.load_steps(), nested.inputs)])
+        retained = plan.find_retained_shared_calls(await nested.load_steps(), nested.inputs)
+        return build_report([UndoResult(call.call_id, call.tool, blocker), *released, *retained])
 
     def _preview_nested_calls(self, parent: LoadedCall) -> PlanLoader:
         return PlanLoader(self._call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.lineage), is_preview=True)
@@ -273,12 +253,8 @@ class RollbackExecutor:
         `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
         """
         lineage = to_label(parent.lineage)
-        loader = PlanLoader(
-            self._call_log,
-            RollbackScope(ScopeKind.NESTED_CALLS, lineage),
-            is_preview=False,
-            local_call_ids=local_call_ids,
-        )
+        scope = RollbackScope(ScopeKind.NESTED_CALLS, lineage)
+        loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(loader, parent._replace(lineage=lineage), retry_refused=retry_refused)
         return NestedRollbackResult(not loader.inputs.nested_calls[lineage], _build_parent_error(lineage, step_results))
 
@@ -314,19 +290,12 @@ class RollbackExecutor:
 
     async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
         """Wait for running parents that share a resource, unless they requested this rollback or are part of it."""
-        to_undo = [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
+        to_undo = _select_calls_to_undo(steps)
         exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
-        nested = [
-            loaded for loaded in to_undo if CLAIMS_LABEL in loaded.call.labels and PARENT_LABEL in loaded.call.labels
-        ]
-        if any(
-            loaded.call.labels[PARENT_LABEL] not in exempt_ids
-            for loaded in to_undo
-            if PARENT_LABEL in loaded.call.labels
-        ):
-            await run_in_batches(
-                nested, lambda loaded: self._resources.wait_for_parents(to_call_ref(loaded.state), exempt_ids)
-            )
+        nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
+        if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
+            with_resources = [to_call_ref(loaded.state) for loaded in nested if CLAIMS_LABEL in loaded.call.labels]
+            await run_in_batches(with_resources, lambda ref: self._resources.wait_for_parents(ref, exempt_ids))
 
     async def _read_wait_limits_s(self, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
         """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O."""
@@ -336,16 +305,13 @@ class RollbackExecutor:
         held_resources = await self._resources.fetch_chain_resources(parent.ref)
         if not held_resources:
             return {}
-        claims = {
-            loaded.call.call_id: await self._resources.fetch_claim_positions(to_call_ref(loaded.state))
-            for loaded in older
-        }
+        refs = [to_call_ref(loaded.state) for loaded in older]
+        claims = {ref.call_id: await self._resources.fetch_claim_positions(ref) for ref in refs}
         return compute_wait_limits_s(parent, steps, held_resources, claims)
 
     async def _abort_finishing_calls(self, steps: Sequence[UndoStep]) -> None:
         """Abort all `in_doubt="finish"` calls up front, so that none is retried while it waits to be undone."""
-        to_undo = [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
-        finishing = [loaded for loaded in to_undo if is_finishing(loaded.call.labels)]
+        finishing = [loaded for loaded in _select_calls_to_undo(steps) if is_finishing(loaded.call.labels)]
         await run_in_batches(finishing, lambda loaded: abort_call(self._call_log, loaded.state, loaded.call))
 
     # ---- executing a step --------------------------------------------------------------------------------------------
@@ -365,7 +331,7 @@ class RollbackExecutor:
             if loaded is MissingCall.EXPIRED:
                 return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
             if loaded is MissingCall.NO_EFFECT and isinstance(step.loaded.state, Committed | Compensating | Escalated):
-                return UndoResult(call_id, tool)
+                return UndoResult(call_id, tool)  # it has been undone since the plan was loaded
             if loaded is MissingCall.NO_EFFECT or loaded.is_suspended:
                 return None
             state = await abort_call(self._call_log, loaded.state, loaded.call)
@@ -374,9 +340,8 @@ class RollbackExecutor:
             if isinstance(state, Failed | Cancelled) and has_no_effect(state):
                 return None
             assert not isinstance(state, Cancelled)
-            return UndoResult(
-                call_id, tool, await self._request_undo(step._replace(loaded=LoadedCall(state, loaded.call)), execution)
-            )
+            blocker = await self._request_undo(step._replace(loaded=LoadedCall(state, loaded.call)), execution)
+            return UndoResult(call_id, tool, blocker)
         finally:
             self._targets_by_undo_id.pop(to_undo_id(call_id), None)
             for tracked_id in (call_id, to_undo_id(call_id)):
@@ -386,7 +351,7 @@ class RollbackExecutor:
         """Reload the call, unless it succeeded and is too recent to have expired."""
         if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
             return loaded
-        return await loader.read_call(RollbackCandidate(loaded.call.call_id))
+        return await loader.read_call(CallListing(loaded.call.call_id))
 
     async def _request_undo(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
         """Request a call's undo, and wait for it if `execution.wait` is set. Return the blocker, if any.
@@ -399,7 +364,7 @@ class RollbackExecutor:
             return Blocker(NotUndoneReason.NO_UNDO)
         limit_s = execution.wait_limits_s.get(loaded.call.call_id, math.inf)
         if limit_s < math.inf:
-            step = step._replace(group="")  # the next undo may begin before this one ends
+            step = step._replace(group=plan.UNORDERED)  # the next undo may start before this one ends
         with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
             undo_state: CallState = loaded.state
             if isinstance(loaded.state, Committed):
@@ -418,6 +383,7 @@ class RollbackExecutor:
                 await self._escalate(undo_state.call_id, loaded.call.tool)
                 return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
             if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
+                # `history` already follows the undo call, which saves a query.
                 return await self._wait_for_undo(self._call_log.watch_changes(history), loaded.call)
         return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded.call)
 
@@ -426,33 +392,20 @@ class RollbackExecutor:
     ) -> CallState:
         """Open and cancel the undo call for a successful call, and return its state."""
         assert step.loaded is not None
-        call = step.loaded.call
+        call_log, loader, call = self._call_log, execution.loader, step.loaded.call
         if asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0):
             await self._notify_conversations(call, execution)
-        labels = get_user_labels(call.labels)
-        if CONVERSATION_LABEL in call.labels:
-            labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
-        labels[UNDOES_LABEL] = call.call_id
-        labels[ORDER_LABEL] = to_label(str(step.order))
-        if success.seq:
-            labels[SUCCESS_LABEL] = str(success.seq)
-        is_known_empty = (
-            execution.loader.inputs.nested_calls.get(step.loaded.lineage) == [] and self._call_log.has_ledgers
-        )
-        is_closed = execution.loader.scope.kind is not ScopeKind.ONE_CALL
-        self._targets_by_undo_id[to_undo_id(call.call_id)] = SuccessfulCall(
-            success, call, not (is_closed and is_known_empty)
-        )
-        key = call.idempotency_key or str(to_call_ref(success))
-        undo = replace(call, call_id=to_undo_id(call.call_id), idempotency_key=key, labels=labels)
+        undo = _build_undo_call(call, success, step.order)
+        # An empty list of nested calls is final only if its ledger is closed, and a ONE_CALL plan closes none.
+        is_list_final = call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
+        is_leaf = is_list_final and loader.inputs.nested_calls.get(step.loaded.lineage) == []
+        self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
         state = await self.open_without_runner(undo, history)
-        if not isinstance(state, Permit | Cancelled) and not await self._call_log.is_undo_of(state, success):
+        if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
             raise _ReusedIdError(undo.call_id)
-        if not self._call_log.expires_by_time:
+        if not call_log.expires_by_time:
             return await self.cancel(state, history)
-        state, _ = await asyncio.gather(
-            self.cancel(state, history), mark_undo_opened(self._call_log, to_call_ref(success))
-        )
+        state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
         return state
 
     async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
@@ -475,9 +428,7 @@ class RollbackExecutor:
 
     async def cancel(self, state: CallState, history: CallHistory) -> CallState:
         """Cancel a call opened by `open_without_runner`, unless another process already has."""
-        if not isinstance(state, Permit):
-            return state
-        return await self._fence(state, Cause.CANCELLED, history)
+        return await self._fence(state, Cause.CANCELLED, history) if isinstance(state, Permit) else state
 
     async def _fence(self, state: OpenedState, cause: Cause, history: CallHistory) -> CallState:
         """Send a Timeout for the call's current epoch and return the resulting state."""
@@ -510,8 +461,7 @@ class RollbackExecutor:
     async def _notify_batch(self, steps: Sequence[UndoStep], execution: _PlanExecution) -> None:
         """Announce the upcoming undos concurrently, which is faster than doing so step by step."""
         until_s = asyncio.get_running_loop().time() + _NOTIFICATION_TTL_S
-        to_undo = [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
-        succeeded = [loaded.call for loaded in to_undo if isinstance(loaded.state, Committed)]
+        succeeded = [loaded.call for loaded in _select_calls_to_undo(steps) if isinstance(loaded.state, Committed)]
         await run_in_batches(succeeded, lambda call: self._notify_conversations(call, execution))
         execution.notified_until_s = dict.fromkeys((call.call_id for call in succeeded), until_s)
 
@@ -585,25 +535,37 @@ class RollbackExecutor:
                 state = await self._fence(state, Cause.WATCHDOG, history)
 
 
+def _select_calls_to_undo(steps: Sequence[UndoStep]) -> list[LoadedCall]:
+    return [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
+
+
+def _build_undo_call(call: ToolCall, success: Committed, order: relations.Order) -> ToolCall:
+    labels = get_user_labels(call.labels)
+    if CONVERSATION_LABEL in call.labels:
+        labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
+    labels[relations.UNDOES_LABEL] = call.call_id
+    labels[relations.ORDER_LABEL] = to_label(str(order))
+    if success.seq:
+        labels[relations.SUCCESS_LABEL] = str(success.seq)
+    key = call.idempotency_key or str(to_call_ref(success))
+    return replace(call, call_id=to_undo_id(call.call_id), idempotency_key=key, labels=labels)
+
+
 def _is_failure(result: UndoResult) -> bool:
     """Whether a call should have been undone but was not. Being held by another call is not a failure."""
     return result.blocker is not None and result.blocker.reason is not NotUndoneReason.HELD
 
 
-def _build_parent_error(lineage: str, step_results: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
+def _build_parent_error(lineage: str, results: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
     """Return the error that escalates the parent `lineage` if one of its direct nested calls was not undone."""
-    failures = [
-        (step, result) for step, result in step_results if _is_failure(result) and step.parent_lineage is not None
-    ]
+    failures = [(step, result) for step, result in results if _is_failure(result) and step.parent_lineage is not None]
     direct_failures = [result for step, result in failures if step.parent_lineage == lineage]
     if not direct_failures:
         return None
-    suffix = f", and {len(direct_failures) - 1} more" if direct_failures[1:] else ""
+    suffix = f", and {len(direct_failures) - 1} more" if len(direct_failures) > 1 else ""
     error = PersonNeeded(f"its inner call {direct_failures[0].to_report_entry()}{suffix}")
-    parent_lineages = {step.parent_lineage for step, _ in failures}
-    root_causes = [
-        result for step, result in failures if step.loaded is None or step.loaded.lineage not in parent_lineages
-    ]
+    parents = {step.parent_lineage for step, _ in failures}
+    root_causes = [result for step, result in failures if step.loaded is None or step.loaded.lineage not in parents]
     if all(result.blocker == Blocker(NotUndoneReason.NO_UNDO) for result in root_causes):
         error.remark = ReasonCode.NESTED_NO_UNDO
     return error

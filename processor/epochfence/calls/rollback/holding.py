@@ -15,16 +15,7 @@ from epochfence.calls.run_state import Run
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.holds import (
-    OPENER,
-    ForcedUndo,
-    Holder,
-    HoldRelease,
-    HoldsEntry,
-    HoldState,
-    LastReleased,
-    RepeatRequest,
-)
+from epochfence.protocol.conventions.holds import OPENER, ForcedUndo, Holder, HoldRelease, HoldsEntry, HoldState
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, to_label
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
@@ -53,18 +44,18 @@ async def record_reuse(
 ) -> HoldState:
     """Record a request to reuse a keyed call's result.
 
-    Only `is_withheld` and `is_overridden` are meaningful in the returned holds.
+    Only `is_withheld` and `is_undo_forced` are meaningful in the returned holds.
     """
     ledger = call_log.ledger(holds.ledger(to_call_ref(success)))
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
-        head = await ledger.append(RepeatRequest(conversation and to_label(conversation), holder))
+        head = await ledger.append(holds.RepeatRequest(conversation and to_label(conversation), holder))
     # The `withheld` ledger is a flag, set by closing it. It saves reading all holds in the common case.
     if not await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed():
         return HoldState()
     entries = await ledger.read_records(head or await ledger.fetch_head())
-    return holds.fold((record.entry for record in entries), None)
+    return holds.fold((record.entry for record in entries), parent_id=None)
 
 
 async def _register_with_parent(call_log: CallLog, success: Committed, parent: Run) -> Holder | None:
@@ -124,6 +115,7 @@ class HoldsLedger:
         if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
             await self._record_last_release(entry.group)
         if isinstance(entry, ForcedUndo) or entry.is_last:
+            # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
             await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
         head = await self._ledger.append(entry, expect=count)
         # No head means that the log does not support ledgers, so there can be no other holders.
@@ -140,5 +132,5 @@ class HoldsLedger:
         """
         state, call = self._loaded
         pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None
-        entry = LastReleased(call.call_id, call.tool, pointer)
+        entry = holds.LastReleased(call.call_id, call.tool, pointer)
         await self._call_log.ledger(holds.last_released_ledger(group)).append(entry, keep_ms=UNDO_KEEP_MS)

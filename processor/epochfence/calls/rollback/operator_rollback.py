@@ -16,17 +16,9 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
+from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import (
-    LoadedCall,
-    MissingCall,
-    PlanInputs,
-    RollbackCandidate,
-    RollbackScope,
-    ScopeKind,
-    UndoStep,
-    build_replaced_steps,
-)
+from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, RollbackScope, ScopeKind, UndoStep
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
@@ -52,12 +44,10 @@ class UndoProgress(StrEnum):
     CANNOT_UNDO = "cannot be undone"
 
 
-TO_UNDO, UNDONE, CANNOT_UNDO, ESCALATED = (
-    UndoProgress.TO_UNDO,
-    UndoProgress.UNDONE,
-    UndoProgress.CANNOT_UNDO,
-    UndoProgress.ESCALATED,
-)
+TO_UNDO = UndoProgress.TO_UNDO
+UNDONE = UndoProgress.UNDONE
+CANNOT_UNDO = UndoProgress.CANNOT_UNDO
+ESCALATED = UndoProgress.ESCALATED
 UNFINISHED = (UndoProgress.WAITING, UndoProgress.BEING_UNDONE, UndoProgress.ESCALATED)
 """States in which an undo has been requested and still blocks the undos of older calls."""
 
@@ -65,6 +55,7 @@ NO_PROCESS = "no process has begun the undo. It is on record for the next agent 
 LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
 NO_TOOL = "no running agent has its tool. The undo is on record for the next one that has"
 _UNDO_NOT_SUCCEEDED = "its undo has not succeeded"
+_RESOLVE_HINT = "It needs a person: `epochfence resolve` with --done or --keep closes it"
 _PARTIAL_UNDO_HINT = "The rest is undone, and then it needs a person"
 
 
@@ -98,10 +89,7 @@ _STATUS_BY_FORECAST = {
     _Forecast.UNDONE: (UNDONE, ""),
     _Forecast.BEING_UNDONE: (TO_UNDO, "it is being undone already"),
     _Forecast.UNDO_FAILING: (TO_UNDO, f"it needs a person: {_UNDO_NOT_SUCCEEDED}"),
-    _Forecast.NEEDS_RESOLVE: (
-        CANNOT_UNDO,
-        "no undo. It needs a person: `epochfence resolve` with --done or --keep closes it",
-    ),
+    _Forecast.NEEDS_RESOLVE: (CANNOT_UNDO, f"no undo. {_RESOLVE_HINT}"),
     _Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
     _Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
     _Forecast.WAITING: (TO_UNDO, "it waits for the undo of a later call"),
@@ -147,26 +135,27 @@ class OperatorRollback:
     def _set_agent(self, agent: str) -> None:
         """Act on behalf of the agent whose tool names have this prefix."""
         open_calls = OpenCalls({})
-        self._executor = RollbackExecutor(self._call_log, agent, open_calls, lambda tool: True)
+        self._executor = RollbackExecutor(self._call_log, agent, open_calls, has_tool=lambda tool: True)
         self._rollbacks = Rollbacks(self._call_log, agent, open_calls, self._executor)
 
     async def select_call(self, call_id: str) -> None:
         """Select one call, including its nested calls."""
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
-        self._scope = RollbackScope(
-            ScopeKind.ONE_CALL, listed=[RollbackCandidate(await self._executor.find_latest_run_id(call_id))]
-        )
+        latest_id = await self._executor.find_latest_run_id(call_id)
+        self._scope = RollbackScope(ScopeKind.ONE_CALL, listed=[CallListing(latest_id)])
 
     async def select_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
         """Select a conversation's calls. `agent` is required if several agents use this conversation id."""
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         entries = await ledger.read_records(await ledger.require_head("a rollback"))
-        agents = {record.entry.agent for record in entries if isinstance(record.entry, CallRequested)}
-        if agent is None and len(agents) > 1:
-            names = ", ".join(repr(name.removesuffix("/")) for name in sorted(agents))
+        prefixes = {record.entry.agent for record in entries if isinstance(record.entry, CallRequested)}
+        if agent is not None:
+            prefixes = {f"{agent}/" if agent else ""}
+        if len(prefixes) > 1:
+            names = ", ".join(repr(prefix.removesuffix("/")) for prefix in sorted(prefixes))
             raise UsageError(f"several agents have a conversation {conversation!r}: give --agent one of {names}")
-        self._set_agent(min(agents, default="") if agent is None else agent and f"{agent}/")
+        self._set_agent(next(iter(prefixes), ""))
         self._range = await self._rollbacks.select(conversation, after)
         self._scope = await self._rollbacks.load_scope(self._range) or self._scope
 
@@ -190,7 +179,7 @@ class OperatorRollback:
         rows = await self._build_rows(steps)
         self._rows = {row.step.listed.call_id: row for row in rows}
         if self._range is not None:
-            rows += await self._build_rows(build_replaced_steps(self._scope, steps))
+            rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))
             return [row.to_line() for row in rows]
         target_row = self._rows.get(self._scope.listed[0].call_id)
         if target_row is None:
@@ -247,10 +236,9 @@ class OperatorRollback:
             state = await self._call_log.fetch_state(loaded.call.call_id)
         if isinstance(state, Committed):
             undo = await self._call_log.fetch_state(to_undo_id(state.call_id))
-            is_matching_undo = (
-                undo is not None and not isinstance(undo, Cancelled) and await self._call_log.is_undo_of(undo, state)
-            )
-            state = undo if is_matching_undo else None
+            if undo is None or isinstance(undo, Cancelled) or not await self._call_log.is_undo_of(undo, state):
+                return None
+            state = undo
         return None if isinstance(state, Permit | Cancelled) else state
 
     # ---- submitting and watching -------------------------------------------------------------------------------------
@@ -258,10 +246,8 @@ class OperatorRollback:
     async def apply(self, lines: list[UndoStatusLine], wait_s: float) -> AsyncIterator[UndoStatusLine]:
         """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
         # An expired call whose id was reused has no row of its own.
-        previewed = dict.fromkeys(line.call_id for line in lines)
-        rollback_call_id, rows = await self._submit(
-            [self._rows[call_id] for call_id in previewed if call_id in self._rows]
-        )
+        previewed = {line.call_id: self._rows[line.call_id] for line in lines if line.call_id in self._rows}
+        rollback_id, rows = await self._submit(list(previewed.values()))
         blocking_state = None
         for row in rows:
             if row.forecast is _Forecast.RESOURCE_CHANGED:
@@ -270,12 +256,10 @@ class OperatorRollback:
             elif row.forecast in (_Forecast.UNDONE, _Forecast.BLOCKED, _Forecast.NEEDS_RESOLVE):
                 yield row.to_line()
             elif blocking_state is not None:
-                yield row.to_line(
-                    UndoProgress.WAITING,
-                    NO_PROCESS if blocking_state is UndoProgress.WAITING else "a later call is first",
-                )
+                reason = NO_PROCESS if blocking_state is UndoProgress.WAITING else "a later call is first"
+                yield row.to_line(UndoProgress.WAITING, reason)
             else:
-                state, reason = await self._watch(row, rollback_call_id, wait_s)
+                state, reason = await self._watch(row, rollback_id, wait_s)
                 if state in UNFINISHED:
                     blocking_state = state
                 yield row.to_line(state, reason)
@@ -309,18 +293,17 @@ class OperatorRollback:
             for row in previewed
             if _was_undone_since_preview(row, planned_ids, loader.inputs)
         ]
-        return started.call_id, already_undone + rows + await self._build_rows(build_replaced_steps(scope, steps))
+        return started.call_id, already_undone + rows + await self._build_rows(plan.build_replaced_steps(scope, steps))
 
-    async def _watch(self, row: _PreviewRow, rollback_call_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
+    async def _watch(self, row: _PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
         """Poll a call's undo until it finishes or `wait_s` passes. Return (progress, reason)."""
         assert row.step.loaded is not None
         clock = asyncio.get_running_loop().time
         started_s = clock()
         lease_counts = set[int]()
         for delay_s in retry_delays_s():
-            is_rollback_finished = rollback_call_id is not None and is_settled(
-                await self._call_log.fetch_state(rollback_call_id)
-            )
+            # Read the rollback first: if it has finished, a missing undo will never be opened.
+            is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
             undo = await self._fetch_undo_state(row.step.loaded)
             if has_no_effect(undo):
                 return UNDONE, ""
@@ -330,15 +313,14 @@ class OperatorRollback:
                 return CANNOT_UNDO, LEFT_OUT
             lease_count = await self._count_lease_entries(undo)
             is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
+            # An escalation that predates this request is not final yet, because the agent may still retry the undo.
             if isinstance(undo, Escalated) and (is_rollback_finished or is_pickup_overdue or undo != row.undo):
-                # The condition above skips a refusal that predates this request, because the agent may still retry the
-                # undo.
                 if (refusal := await self._call_log.fetch_undo_refusal(undo)) is not None:
                     return CANNOT_UNDO, f"{refusal}. It needs a person"
                 if not lease_count:
                     return CANNOT_UNDO, NO_TOOL
             lease_counts.add(lease_count)
-            if is_pickup_overdue and not lease_count and not await self._has_agent_started(row, undo, rollback_call_id):
+            if is_pickup_overdue and not lease_count and not await self._has_agent_started(row, undo, rollback_id):
                 return UndoProgress.WAITING, NO_PROCESS
             if clock() - started_s >= wait_s:
                 break
@@ -352,34 +334,34 @@ class OperatorRollback:
         head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
         return 0 if head is None else head.count
 
-    async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_call_id: str | None) -> bool:
+    async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
         """Whether the log shows that an agent has started this undo.
 
         In a rollback, the agent first opens the undo call. For a single call, it first closes the nested-call ledger.
         """
         assert row.step.loaded is not None
-        if rollback_call_id is not None:
+        if rollback_id is not None:
             return undo is not None and row.undo is None
         return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
 
 
-def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
+def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[str], inputs: plan.PlanInputs) -> bool:
     call_id = previewed.step.listed.call_id
     return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
 
 
-def _build_single_call_line(target_row: _PreviewRow, rows: list[_PreviewRow], inputs: PlanInputs) -> UndoStatusLine:
+def _build_single_call_line(target: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
     """Build the line for a call selected by id, mentioning blocked nested calls or other holders."""
-    if target_row.forecast is _Forecast.NESTED_CALL_BLOCKED:
-        first_blocked = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
-        return target_row.to_line(
-            CANNOT_UNDO, f"its inner call {first_blocked.call_id} stays: {first_blocked.reason}. {_PARTIAL_UNDO_HINT}"
+    if target.forecast is _Forecast.NESTED_CALL_BLOCKED:
+        nested = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
+        return target.to_line(
+            CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
-    holds = inputs.holds.get(target_row.step.listed.call_id)
-    if target_row.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
+    holds = inputs.holds.get(target.step.listed.call_id)
+    if target.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
-        return target_row.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
-    return target_row.to_line()
+        return target.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
+    return target.to_line()
 
 
 def _describe_unfinished(*, is_escalated: bool, was_attempted: bool) -> tuple[UndoProgress, str]:

@@ -40,12 +40,15 @@ from epochfence.protocol.conventions.ledgers import to_label
 from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, PARENT_LABEL, Order
 from epochfence.protocol.events import ToolCall
 
+UNORDERED = ""
+"""The `group` of a step whose undo may run out of order."""
 _NO_LINEAGE = ""
+"""Matches no holder. None would match the holders whose lineage is unknown."""
 
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
-class RollbackCandidate(NamedTuple):
+class CallListing(NamedTuple):
     """A reference to a call, taken from an entry in a conversation's or parent call's ledger."""
 
     call_id: str
@@ -75,11 +78,7 @@ class LoadedCall(NamedTuple):
 
     @property
     def is_keyed(self) -> bool:
-        """Whether the call has a key and may therefore be shared.
-
-        Keyed transactions are excluded: repeating one reruns its block, and each nested call is deduplicated
-        separately.
-        """
+        # A keyed transaction is not shared: a repeat reruns its block, and each nested call is deduplicated separately.
         return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
 
@@ -97,13 +96,13 @@ class PlanInputs:
     calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
     """By lineage: the run that resumed a suspended one."""
-    nested_calls: dict[str, Sequence[RollbackCandidate]] = field(default_factory=dict)
+    nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
     """By lineage: the calls in a closed ledger, oldest first."""
     is_closed: dict[str, bool] = field(default_factory=dict)
     """By lineage: whether the undo of the call has begun."""
     holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
-    last_released: Sequence[RollbackCandidate] | None = ()
+    last_released: Sequence[CallListing] | None = ()
     """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
 
 
@@ -120,13 +119,13 @@ class RollbackScope(NamedTuple):
     kind: ScopeKind
     group: str = ""
     """The rollback's own call_id, or the parent's lineage for NESTED_CALLS."""
-    listed: Sequence[RollbackCandidate] = ()
+    listed: Sequence[CallListing] = ()
     """The selected calls, oldest first."""
     requester_ids: Collection[str] = ()
     """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
     """Earlier rollbacks of the conversation whose saved outcome pointers (see `retention`) are still valid."""
-    replaced: Sequence[RollbackCandidate] = ()
+    replaced: Sequence[CallListing] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls."""
 
 
@@ -136,13 +135,13 @@ class RollbackScope(NamedTuple):
 class UndoStep(NamedTuple):
     """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
 
-    listed: RollbackCandidate
+    listed: CallListing
     loaded: LoadedCall | None
     blocker: Blocker | None = None
     parent_lineage: str | None = None
     """Set if the parent call is being undone too."""
-    group: str = ""
-    """The audit checks the order of a group's undos against their entry numbers. Empty if no order is guaranteed."""
+    group: str = UNORDERED
+    """A rollback's call_id or a parent's lineage. The audit checks that a group's calls are undone newest first."""
 
     @property
     def order(self) -> Order:
@@ -162,7 +161,7 @@ def build_replaced_steps(scope: RollbackScope, steps: Sequence[UndoStep]) -> lis
 class PendingIO:
     """The reads and writes that must be performed before a plan is final."""
 
-    calls: dict[str, RollbackCandidate] = field(default_factory=dict)
+    calls: dict[str, CallListing] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
     """Both are ordered sets of lineages."""
@@ -219,22 +218,21 @@ class _AncestorCheck(Enum):
 class _Candidate(NamedTuple):
     """A call that the traversal has reached, with its position in the undo order."""
 
-    listed: RollbackCandidate
+    listed: CallListing
     position: _EntryOrder
     group: str
     parent_lineage: str | None = None
 
 
 def _to_candidates(
-    calls: Sequence[RollbackCandidate], parent_position: _EntryOrder, group: str, parent_lineage: str | None
+    calls: Sequence[CallListing], parent_position: _EntryOrder, group: str, parent_lineage: str | None
 ) -> Iterator[_Candidate]:
     at_ms = parent_position.at_ms
     for listed in calls:
         # Broker clocks differ, so force the timestamps to follow ledger order.
         at_ms = max(at_ms, listed.at_ms or 0)
-        yield _Candidate(
-            listed, _EntryOrder(at_ms, (*parent_position.numbers, listed.entry_number)), group, parent_lineage
-        )
+        position = _EntryOrder(at_ms, (*parent_position.numbers, listed.entry_number))
+        yield _Candidate(listed, position, group, parent_lineage)
 
 
 class _PlanBuilder:
@@ -244,19 +242,18 @@ class _PlanBuilder:
         self._scope = scope
         self._inputs = inputs
         self._pending = PendingIO()
-        self._steps: dict[str, tuple[_EntryOrder, UndoStep]] = {}
+        self._steps: dict[str, UndoStep] = {}
+        self._positions: dict[str, _EntryOrder] = {}
         self._ids_to_undo: set[str] = set()
         self._reused_calls: deque[tuple[LoadedCall, str]] = deque()
         """Queue of (keyed call, lineage of a parent that reused it and is being undone)."""
-        self._selected = {
-            candidate.listed.call_id: candidate
-            for candidate in _to_candidates(scope.listed, _EntryOrder(), scope.group, None)
-        }
+        selected = _to_candidates(scope.listed, _EntryOrder(), scope.group, parent_lineage=None)
+        self._selected = {candidate.listed.call_id: candidate for candidate in selected}
 
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
             # Load the requester, because it may have resumed a suspended run.
-            self._get_or_request_call(RollbackCandidate(call_id))
+            self._get_or_request_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
             self._release_nested_calls(self._scope.group, _EntryOrder(), is_ordered=True)
         for candidate in self._selected.values():
@@ -264,8 +261,8 @@ class _PlanBuilder:
         self._resume_last_releases()
         while self._reused_calls:
             self._release_reused(*self._reused_calls.popleft())
-        newest_first = sorted(self._steps.values(), key=lambda item: item[0], reverse=True)
-        return UndoPlan([step for _, step in newest_first], self._pending)
+        newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.listed.call_id], reverse=True)
+        return UndoPlan(newest_first, self._pending)
 
     # ---- rule 1: releases -------------------------------------------------------------------------------------------
 
@@ -294,9 +291,9 @@ class _PlanBuilder:
             self._schedule_undo(candidate, loaded)
         elif self._scope.kind is ScopeKind.ONE_CALL and loaded.call.call_id in self._selected:
             self._override_holds(candidate, loaded)
-        elif (holds := self._holds_after_release(loaded, OPENER)) is not None:
+        elif (holds := self._request_release(loaded, OPENER)) is not None:
             if holds.was_shared:
-                candidate = candidate._replace(group="")  # another request may undo it, at any time
+                candidate = candidate._replace(group=UNORDERED)  # another request may undo it, at any time
             if holds.should_undo or self._is_closed(loaded.lineage):
                 self._schedule_undo(candidate, loaded)
             else:
@@ -320,30 +317,26 @@ class _PlanBuilder:
             self._pending.needs_last_released = True
             return
         for listed in self._inputs.last_released:
-            loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), ""))
+            loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), UNORDERED))
             if loaded is not None:
                 self._reused_calls.append((loaded, _NO_LINEAGE))
 
     def _release_reused(self, loaded: LoadedCall, lineage: str) -> None:
         """Release a parent's hold on a call that it reused. Undo the call if this plan released the last hold."""
-        if (
-            loaded.call.call_id in self._ids_to_undo
-            or loaded.is_suspended
-            or _find_permanent_blocker(loaded) is not None
-        ):
+        call = loaded.call
+        if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
             return
-        holds = self._holds_after_release(loaded, None, lineage)
+        holds = self._request_release(loaded, opener=None, lineage=lineage)
         if holds is None or holds.last_release is None:
             return
-        is_released_by_this_plan = holds.last_release.group == self._scope.group
-        is_repeated_request = (
-            self._scope.kind is not ScopeKind.NESTED_CALLS and holds.last_release.holder.lineage == lineage
-        )
+        release = holds.last_release
+        is_released_by_this_plan = release.group == self._scope.group
+        is_repeated_request = self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.lineage == lineage
         if is_released_by_this_plan or is_repeated_request:
-            listed = RollbackCandidate(loaded.call.call_id, loaded.call.tool, loaded.call.occurred_at_ms)
-            self._schedule_undo(_Candidate(listed, _EntryOrder(loaded.call.occurred_at_ms, (0,)), ""), loaded)
+            listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
+            self._schedule_undo(_Candidate(listed, _EntryOrder(call.occurred_at_ms, (0,)), UNORDERED), loaded)
 
-    def _holds_after_release(
+    def _request_release(
         self, loaded: LoadedCall, opener: Holder | None, lineage: str = _NO_LINEAGE
     ) -> HoldState | None:
         """Request the release of the opener's or lineage's hold, and of stale holds. Return None while pending."""
@@ -370,7 +363,7 @@ class _PlanBuilder:
         Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
         holds that version 0.3.0 never released.
         """
-        loaded = self._get_or_request_call(RollbackCandidate(holder.call_id))
+        loaded = self._get_or_request_call(CallListing(holder.call_id))
         if loaded is MissingCall.NO_EFFECT:
             return True
         lineage = holder.lineage
@@ -382,7 +375,7 @@ class _PlanBuilder:
 
     def _schedule_undo(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         self._ids_to_undo.add(loaded.call.call_id)
-        self._set_step(candidate, loaded, None)
+        self._set_step(candidate, loaded, blocker=None)
         is_ordered = bool(candidate.group) or self._scope.kind is ScopeKind.ONE_CALL
         self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
 
@@ -392,7 +385,7 @@ class _PlanBuilder:
         if nested_calls is None:
             self._pending.ledgers_to_close[lineage] = None
             return
-        for candidate in _to_candidates(nested_calls, position, lineage, lineage):
+        for candidate in _to_candidates(nested_calls, position, group=lineage, parent_lineage=lineage):
             loaded = self._resolve_candidate(candidate)
             if loaded is None:
                 continue
@@ -405,14 +398,13 @@ class _PlanBuilder:
         call_id = loaded.call.call_id
         # A resumed run is listed after its nested calls, so they may already be scheduled. Just record their parent.
         if call_id in self._ids_to_undo:
-            position, step = self._steps[call_id]
-            self._steps[call_id] = position, step._replace(parent_lineage=candidate.parent_lineage)
+            self._steps[call_id] = self._steps[call_id]._replace(parent_lineage=candidate.parent_lineage)
             return
         selected = self._selected.get(call_id)
         if selected is not None and selected.listed.is_owned(loaded.call):
             candidate = selected._replace(parent_lineage=candidate.parent_lineage)
         if not is_ordered:
-            candidate = candidate._replace(group="")
+            candidate = candidate._replace(group=UNORDERED)
         self._release_owned(candidate, loaded)
 
     # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
@@ -426,7 +418,7 @@ class _PlanBuilder:
             # Parent labels can form a cycle.
             if parent_id is None or any(link.call.call_id == parent_id for link in path):
                 return _AncestorCheck.UNBLOCKED
-            parent = self._get_or_request_call(RollbackCandidate(parent_id))
+            parent = self._get_or_request_call(CallListing(parent_id))
             if parent is None:
                 return _AncestorCheck.PENDING
             if isinstance(parent, LoadedCall):
@@ -440,16 +432,17 @@ class _PlanBuilder:
                 blocker = Blocker(NotUndoneReason.EXPIRED)  # it may have had a key, and holders
             else:
                 return _AncestorCheck.UNBLOCKED
-        closed = [self._is_closed(link.lineage) for link in path]
-        if True in closed:
+        closed = [self._is_closed(link.lineage) for link in path]  # None for a ledger that has not been read yet
+        if any(closed):
             return _AncestorCheck.UNBLOCKED
         return _AncestorCheck.PENDING if None in closed else blocker
 
     # ---- helpers -----------------------------------------------------------------------------------------------------
 
-    def _get_or_request_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall | None:
+    def _get_or_request_call(self, listed: CallListing) -> LoadedCall | MissingCall | None:
         """Return the call if it has been read. Otherwise add it to the pending reads and return None."""
         loaded = self._inputs.calls.get(listed.call_id)
+        # Prefer a listing with a timestamp, which lets the loader tell a call in flight from an expired one.
         if loaded is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
             self._pending.calls[listed.call_id] = listed
         return loaded
@@ -473,11 +466,9 @@ class _PlanBuilder:
         call_id = candidate.listed.call_id
         parent_lineage = candidate.parent_lineage
         if parent_lineage is None and call_id in self._steps:
-            parent_lineage = self._steps[call_id][1].parent_lineage
-        self._steps[call_id] = (
-            candidate.position,
-            UndoStep(candidate.listed, loaded, blocker, parent_lineage, candidate.group),
-        )
+            parent_lineage = self._steps[call_id].parent_lineage
+        self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_lineage, candidate.group)
+        self._positions[call_id] = candidate.position
 
 
 def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:

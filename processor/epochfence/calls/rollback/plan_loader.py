@@ -12,18 +12,9 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.identity import build_run_id
-from epochfence.calls.rollback import holding
+from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate
-from epochfence.calls.rollback.plan import (
-    LoadedCall,
-    MissingCall,
-    PendingIO,
-    PlanInputs,
-    RollbackCandidate,
-    RollbackScope,
-    UndoStep,
-    build_plan,
-)
+from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, PendingIO, RollbackScope, UndoStep
 from epochfence.calls.rollback.retention import PlanRetention, run_in_batches
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
@@ -48,17 +39,17 @@ class PlanLoader:
         self._local_call_ids = local_call_ids
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
-        self.inputs = PlanInputs()
+        self.inputs = plan.PlanInputs()
         self.retention = PlanRetention(call_log, scope)
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
         await self.retention.load()
         while True:
-            plan = build_plan(self.scope, self.inputs)
-            if not plan.pending:
-                return plan.steps
-            await self._perform_io(plan.pending)
+            steps, pending = plan.build_plan(self.scope, self.inputs)
+            if not pending:
+                return steps
+            await self._perform_io(pending)
 
     async def _perform_io(self, pending: PendingIO) -> None:
         await run_in_batches(pending.calls.values(), self._load_call)
@@ -70,7 +61,7 @@ class PlanLoader:
         if pending.override_call_id is not None:
             await self._update_holds(pending.override_call_id, holding.override_holds)
 
-    async def _load_call(self, listed: RollbackCandidate) -> None:
+    async def _load_call(self, listed: CallListing) -> None:
         """Add a call to the inputs. If it is suspended, also find the run that resumed it."""
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
@@ -89,9 +80,9 @@ class PlanLoader:
         first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
         while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
             run_number += 1
-        return await self.read_call(RollbackCandidate(build_run_id(first_id, run_number)))
+        return await self.read_call(CallListing(build_run_id(first_id, run_number)))
 
-    async def read_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall:
+    async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
         """Read a call's current state. If its ToolCall may still be in flight, cancel it so that it cannot start."""
         state = await self.retention.fetch_state(listed.call_id)
         if state is None and self._call_log.is_within_retention(listed.at_ms):
@@ -104,8 +95,7 @@ class PlanLoader:
             return MissingCall.NO_EFFECT
         try:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        # Archiving or topic retention has deleted the event.
-        except LogError:
+        except LogError:  # archiving or topic retention has deleted the event
             return MissingCall.EXPIRED
         loaded = LoadedCall(state, call)
         if isinstance(state, Committed) and await self._may_have_expired_history(loaded):
@@ -140,18 +130,15 @@ class PlanLoader:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
         ledger = self._call_log.ledger(ledgers.nested_calls(lineage))
         head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
-        listed_by_id: dict[str, RollbackCandidate] = {}
+        listed_by_id: dict[str, CallListing] = {}
         if head is None and lineage == self.scope.group:
-            listed_by_id = {
-                call_id: RollbackCandidate(call_id, entry_number=number)
-                for number, call_id in enumerate(self._local_call_ids, 1)
-            }
+            for number, call_id in enumerate(self._local_call_ids, 1):
+                listed_by_id[call_id] = CallListing(call_id, entry_number=number)
         for record in await ledger.read_records(head):
             nested = record.entry
             is_owned = partial(_has_parent, nested.parent_id)
-            listed_by_id.setdefault(
-                nested.call_id, RollbackCandidate(nested.call_id, nested.tool, record.at_ms, is_owned, record.number)
-            )
+            listed = CallListing(nested.call_id, nested.tool, record.at_ms, is_owned, record.number)
+            listed_by_id.setdefault(nested.call_id, listed)
             if nested.result_seq is not None:
                 self._add_pointer(nested.call_id, nested.result_seq)
         self.inputs.nested_calls[lineage] = list(listed_by_id.values())
@@ -159,10 +146,7 @@ class PlanLoader:
 
     def _add_pointer(self, call_id: str, pointer: int) -> None:
         """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
-        if (
-            call_id not in self.retention.pointers
-            and self.inputs.calls.get(call_id, MissingCall.EXPIRED) is MissingCall.EXPIRED
-        ):
+        if call_id not in self.retention.pointers and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
             self.retention.add_pointer(call_id, pointer)
             self.inputs.calls.pop(call_id, None)
 
@@ -177,7 +161,7 @@ class PlanLoader:
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
-            listed.append(RollbackCandidate(released.call_id, released.tool))
+            listed.append(CallListing(released.call_id, released.tool))
             if released.result_seq is not None:
                 self._add_pointer(released.call_id, released.result_seq)
         self.inputs.last_released = listed

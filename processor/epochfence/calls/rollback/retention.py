@@ -6,16 +6,19 @@ each call: the seq of the decision that has its outcome, or NOTHING_TO_UNDO.
 
 | unfinished work | needs | stores the pointer in |
 |---|---|---|
-| an open parent call | its nested calls | its `inner` ledger, as each one completes |
-| a rollback | the calls that it has yet to undo | its `reach` ledger |
-| a parent's undo | nested calls without a pointer in `inner` | its `reach` ledger |
+| an open parent call | its nested calls | `ledgers.nested_calls`, as each one completes |
+| a rollback | the calls that it has yet to undo | `ledgers.rollback_index` |
+| a parent's undo | nested calls that have no pointer yet | `ledgers.rollback_index` |
 | an undo call | the successful call that it undoes | its `~success` label |
+
+Example: `retention_ms` is one day, and a rollback is stuck for three on a failing undo. The older `book_flight` expires
+meanwhile, but its pointer still leads to its result, so it can be undone when its turn comes.
 
 A plan also uses the pointers of earlier rollbacks and open undo calls, so a request can be repeated for as long as
 those are unfinished.
 
 A call found through a pointer may have been undone by an undo that has expired too. To detect this, every undo closes
-the call's `undo-opened` ledger, which outlives all pointers.
+the call's `undo_opened` ledger, which outlives all pointers.
 
 Without a running agent, pointers and ledgers last 7 days beyond `retention_ms`, or 30 days once a plan exists. A
 waiting plan renews them. A log that retains calls until they are archived needs none of this, because archiving stops
@@ -35,18 +38,11 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.ledgers import (
-    NOTHING_TO_UNDO,
-    OPEN_CALL_KEEP_MS,
-    UNDO_KEEP_MS,
-    CallRef,
-    NestedCallEntry,
-    RollbackIndexEntry,
-)
+from epochfence.protocol.conventions.ledgers import NOTHING_TO_UNDO, UNDO_KEEP_MS, CallRef, RollbackIndexEntry
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, parse_success_seq, to_undo_id
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
-_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + OPEN_CALL_KEEP_MS + 24 * 3600 * 1000
+_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + ledgers.OPEN_CALL_KEEP_MS + 24 * 3600 * 1000
 """The longest transaction (30 days), plus the lifetime of its pointers, plus a day for clock skew."""
 _BATCH_SIZE = 64
 
@@ -76,7 +72,7 @@ def to_outcome_pointer(state: CallState) -> int | None:
 async def record_nested_outcome(call_log: CallLog, parent: Run, tool: str, state: CallState) -> None:
     """Save a nested call's pointer, best effort. Without it, undoing the call after it expires needs an operator."""
     if call_log.expires_by_time:
-        entry = NestedCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
+        entry = ledgers.NestedCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
         with suppress(ClusterError):
             await call_log.ledger(ledgers.nested_calls(str(parent.lineage))).append(entry)
 
@@ -92,9 +88,7 @@ class PlanRetention:
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
-        self._pointer_ledger: TypedLedger[RollbackIndexEntry] | None = None
-        if scope.group:
-            self._pointer_ledger = call_log.ledger(ledgers.rollback_index(scope.group))
+        self._pointer_ledger = call_log.ledger(ledgers.rollback_index(scope.group)) if scope.group else None
         self.pointers: dict[str, int] = {}
         """By call_id. Ledger entries store a pointer as `result_seq`."""
         self._stored: dict[str, int] = {}
@@ -107,11 +101,8 @@ class PlanRetention:
 
     async def load(self) -> None:
         """Load the pointers that an earlier run of this rollback stored."""
-        if (
-            self._pointer_ledger is not None
-            and self._scope.kind is ScopeKind.ROLLBACK
-            and self._call_log.expires_by_time
-        ):
+        is_rollback = self._scope.kind is ScopeKind.ROLLBACK
+        if is_rollback and self._pointer_ledger is not None and self._call_log.expires_by_time:
             self._stored.update(await _read_pointers(self._pointer_ledger))
             self.pointers.update(self._stored)
 
@@ -126,7 +117,7 @@ class PlanRetention:
         if not self._call_log.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
             return
         entry = RollbackIndexEntry({call_id: NOTHING_TO_UNDO})
-        for group in sorted({self._scope.group, parent_lineage or ""} - {""}):
+        for group in sorted(filter(None, {self._scope.group, parent_lineage})):
             await self._call_log.ledger(ledgers.rollback_index(group)).append(entry, keep_ms=UNDO_KEEP_MS)
         self.pointers.update(entry.result_seqs)
         self._stored.update(entry.result_seqs)
@@ -147,8 +138,7 @@ class PlanRetention:
         if saved_state is None or isinstance(saved_state, Cancelled):
             return MissingCall.EXPIRED
         if state is not None and not isinstance(state, Cancelled):
-            # An undo's id is derived from the call_id, so the old call cannot be undone once a newer call has reused
-            # that id.
+            # An undo's id is derived from the call_id, so a call cannot be undone once a newer one has reused its id.
             return state if state.incarnation == saved_state.incarnation else MissingCall.EXPIRED
         return await self._check_expired_undo(saved_state)
 
@@ -179,8 +169,7 @@ class PlanRetention:
             return None
         try:
             return parse_success_seq((await self._call_log.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
-        # Topic retention has deleted the event.
-        except LogError:
+        except LogError:  # topic retention has deleted the event
             return None
 
     async def _check_expired_undo(self, state: CallState) -> CallState | MissingCall:
@@ -198,19 +187,18 @@ class PlanRetention:
     async def renew_periodically(self, inputs: PlanInputs) -> None:
         """Renew until cancelled, often enough to save a pointer to each newly completed call before it expires."""
         while self._call_log.expires_by_time:
-            await asyncio.sleep(max(1_000, min(self._call_log.guaranteed_retention_ms, UNDO_KEEP_MS) / 2) / 1000)
+            lifetime_s = min(self._call_log.guaranteed_retention_ms, UNDO_KEEP_MS) / 1000
+            await asyncio.sleep(max(lifetime_s / 2, 1.0))
             await retry(lambda: self.renew(inputs))
 
     async def renew(self, inputs: PlanInputs) -> None:
-        """Store pointers to the plan's calls and extend the lifetime of their ledgers."""
+        """Store pointers to the plan's calls and extend the lifetime of their ledgers by reading with `keep_ms`."""
         if not self._call_log.expires_by_time:
             return
-        await run_in_batches(
-            [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)], self._retain_call
-        )
-        await run_in_batches(
-            [lineage for lineage, nested in inputs.nested_calls.items() if nested], self._retain_nested_ledger
-        )
+        loaded_calls = [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)]
+        await run_in_batches(loaded_calls, self._retain_call)
+        parent_lineages = [lineage for lineage, nested in inputs.nested_calls.items() if nested]
+        await run_in_batches(parent_lineages, self._retain_nested_ledger)
         if any(call_holds.last_release is not None for call_holds in inputs.holds.values()):
             await self._call_log.ledger(holds.last_released_ledger(self._scope.group)).fetch_head(keep_ms=UNDO_KEEP_MS)
         await run_in_batches(self._already_undone, lambda success: mark_undo_opened(self._call_log, success))
@@ -222,21 +210,19 @@ class PlanRetention:
 
     async def _retain_call(self, loaded: LoadedCall) -> None:
         """Record a completed call's pointer, and extend its holds, start and resource ledgers."""
-        call_ref = to_call_ref(loaded.state)
-        state = (
-            loaded.state if isinstance(loaded.state, Committed) else await self._call_log.fetch_state(call_ref.call_id)
-        )
-        may_have_undo_call = isinstance(state, Committed) and call_ref.call_id not in self._ids_without_undo
-        if may_have_undo_call and await self._call_log.fetch_state(to_undo_id(call_ref.call_id)) is not None:
+        ref = to_call_ref(loaded.state)
+        state = loaded.state if isinstance(loaded.state, Committed) else await self._call_log.fetch_state(ref.call_id)
+        may_have_undo_call = isinstance(state, Committed) and ref.call_id not in self._ids_without_undo
+        if may_have_undo_call and await self._call_log.fetch_state(to_undo_id(ref.call_id)) is not None:
             # Version 0.3.0 does not set this marker when it opens an undo.
-            await mark_undo_opened(self._call_log, call_ref)
+            await mark_undo_opened(self._call_log, ref)
         has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
         if state is not None and has_ended and (pointer := to_outcome_pointer(state)) is not None:
-            self.pointers[call_ref.call_id] = pointer
+            self.pointers[ref.call_id] = pointer
         if loaded.is_keyed:
-            await self._call_log.ledger(holds.ledger(call_ref)).fetch_head(keep_ms=UNDO_KEEP_MS)
+            await self._call_log.ledger(holds.ledger(ref)).fetch_head(keep_ms=UNDO_KEEP_MS)
         if CLAIMS_LABEL in loaded.call.labels:
-            start_ledger = self._call_log.ledger(ledgers.tool_start(call_ref))
+            start_ledger = self._call_log.ledger(ledgers.tool_start(ref))
             start = await start_ledger.read_newest_record(await start_ledger.fetch_head(keep_ms=UNDO_KEEP_MS))
             for name in () if start is None else start.entry.claims:
                 await self._call_log.ledger(ledgers.resource_claims(name)).fetch_head(keep_ms=UNDO_KEEP_MS)

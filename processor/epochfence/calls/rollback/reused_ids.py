@@ -39,10 +39,8 @@ async def read_opening_records(
     async def load_opened_ms(call_id: str) -> None:
         opened_ms_by_id[call_id] = await _fetch_opened_ms(call_log, call_id)
 
-    await run_in_batches(
-        [call_id for call_id, (first, *_) in requests_by_id.items() if now_ms - first.at_ms > retention_ms],
-        load_opened_ms,
-    )
+    old_ids = [call_id for call_id, requests in requests_by_id.items() if now_ms - requests[0].at_ms > retention_ms]
+    await run_in_batches(old_ids, load_opened_ms)
     openings = OpeningRecords([], [])
     for call_id, requests in requests_by_id.items():
         current, is_reused = find_opening_record(requests, opened_ms_by_id.get(call_id), retention_ms)
@@ -76,6 +74,5 @@ async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
         return None
     try:
         return (await call_log.fetch_tool_call(call_id, state.incarnation)).occurred_at_ms
-    # Archiving or topic retention has deleted the event.
-    except LogError:
+    except LogError:  # archiving or topic retention has deleted the event
         return None

@@ -17,7 +17,7 @@ from epochfence.calls.call_log import ROLLBACK, CallLog, LedgerRecord, parse_jso
 from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import RollbackCandidate, RollbackScope, ScopeKind, build_replaced_steps
+from epochfence.calls.rollback.plan import CallListing, RollbackScope, ScopeKind, build_replaced_steps
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.reused_ids import read_opening_records
@@ -31,15 +31,7 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import (
-    UNDO_KEEP_MS,
-    CallRequested,
-    CallRolledBack,
-    CallWaiting,
-    ConversationEntry,
-    RollbackStarted,
-    to_label,
-)
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, to_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -121,7 +113,7 @@ def find_first_requests(
     return list(first_by_id.values())
 
 
-def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> RollbackCandidate:
+def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> CallListing:
     label = to_label(conversation)
     entry = requested.entry
 
@@ -132,7 +124,7 @@ def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) ->
             return call.labels[CONVERSATION_LABEL] == label
         return call.call_id.startswith("step")  # a call of version 0.2.0 has no labels
 
-    return RollbackCandidate(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
+    return CallListing(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
 
 
 def _find_rollbacks_with_valid_pointers(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
@@ -146,7 +138,7 @@ def _find_rollbacks_with_valid_pointers(entries: Iterable[LedgerRecord[Conversat
     ids_since_rollback: list[str] = []
     for record in entries:
         match record.entry:
-            case RollbackStarted(call_id):
+            case ledgers.RollbackStarted(call_id):
                 rollbacks.append(call_id)
                 ids_before_rollback.update(ids_since_rollback)
                 ids_since_rollback.clear()
@@ -226,7 +218,7 @@ class Rollbacks:
 
     def _is_call_entry(self, entry: ConversationEntry) -> bool:
         """Whether the entry records a requested or queued call of this agent."""
-        return isinstance(entry, CallRequested | CallWaiting) and entry.agent == self._agent
+        return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
 
     async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
         """Resolve a range to the calls that it covers. Return None if the conversation has expired."""
@@ -236,7 +228,7 @@ class Rollbacks:
             return None
         entries = await ledger.read_records(head)
         rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallRolledBack)}
-        kept_ids = {selection.after} - {None}
+        kept_ids = set() if selection.after is None else {selection.after}
         listed = []
         entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
@@ -265,8 +257,7 @@ class Rollbacks:
         head = await ledger.require_head("a rollback")
         append_times_ms = await ledger.read_append_times_ms(head, selection.after_entry)
         first_entry_ms = min(append_times_ms, default=head.now_ms)
-        # The missing entries have been archived.
-        if len(append_times_ms) < head.count - selection.after_entry:
+        if len(append_times_ms) < head.count - selection.after_entry:  # some entries have been archived
             return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
         if selection.after_entry:
             return None
@@ -287,7 +278,7 @@ class Rollbacks:
             entry = record.entry
             if self._is_call_entry(entry):
                 return None
-            if not isinstance(entry, RollbackStarted) or entry.agent != self._agent:
+            if not isinstance(entry, ledgers.RollbackStarted) or entry.agent != self._agent:
                 if supersedes and find_new_owner(entry, self._agent):
                     # An exclusive run has started since, and only a new rollback entry can supersede it.
                     return None
@@ -297,20 +288,19 @@ class Rollbacks:
                 return None
             call = await self._call_log.fetch_tool_call(entry.call_id, state.incarnation)
             existing_range = RollbackRange.from_arguments(call.arguments)
-            if existing_range == replace(selection, until_entry=record.number):
-                return StoredRollback(entry.call_id, existing_range)
-            return None
+            is_same_range = existing_range == replace(selection, until_entry=record.number)
+            return StoredRollback(entry.call_id, existing_range) if is_same_range else None
         return None
 
     async def open(self, selection: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
         """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
-        keep_ms = UNDO_KEEP_MS if self._call_log.expires_by_time else 0
-        head = await ledger.append(RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
+        keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.expires_by_time else 0
+        head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
         if head is not None:
             selection = replace(selection, until_entry=head.count)
-        call = ToolCall(
+        call = ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
             event_id="",
             call_id=call_id,
             tool=self._agent + ROLLBACK,
@@ -364,7 +354,7 @@ class Rollbacks:
         """Execute a rollback as its call's compensation. Raises PersonNeeded if calls expired after it started."""
         lost = (await self._execute_or_join(StoredRollback(call_id, RollbackRange.from_arguments(arguments)))).lost
         if lost:
-            suffix = f", and {len(lost) - 1} more" if lost[1:] else ""
+            suffix = f", and {len(lost) - 1} more" if len(lost) > 1 else ""
             raise PersonNeeded(f"{lost[0].to_report_entry()}{suffix}")
 
     async def _execute_or_join(self, rollback: StoredRollback) -> _RollbackResults:
@@ -391,21 +381,17 @@ class Rollbacks:
             lost = [result for step, result in expired if (step.listed.at_ms or 0) > since_ms]
         for step in build_replaced_steps(scope, [step for step, _ in step_results]):
             step_results.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.blocker)))
-        for remaining in build_report(result for _, result in step_results).not_undone:
-            log.warning(
-                "a rollback has left an effect",
-                rollback=rollback.call_id,
-                call_id=remaining.call_id,
-                why=remaining.reason,
-            )
-        return _RollbackResults([result for _, result in step_results], lost)
+        results = [result for _, result in step_results]
+        for call_id, _, reason in build_report(results).not_undone:
+            log.warning("a rollback has left an effect", rollback=rollback.call_id, call_id=call_id, why=reason)
+        return _RollbackResults(results, lost)
 
     async def _retain_conversation(self, conversation: str) -> None:
         """Extend the lifetime of the conversation's ledger once a day until cancelled."""
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         while self._call_log.expires_by_time:
             await asyncio.sleep(_RENEWAL_INTERVAL_S)
-            await retry(lambda: ledger.fetch_head(keep_ms=UNDO_KEEP_MS))
+            await retry(lambda: ledger.fetch_head(keep_ms=ledgers.UNDO_KEEP_MS))
 
     async def _fetch_started_ms(self, rollback: StoredRollback) -> int:
         """Fetch the timestamp of the rollback's entry in the conversation's ledger."""

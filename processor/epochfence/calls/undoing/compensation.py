@@ -6,6 +6,9 @@
 4. Run the tool's undo as scheduled by `rules`. The compensation stays open while a request may still take effect. A
    late result starts a new epoch, whose compensation takes over.
 
+Example: `book_trip` calls `book_hotel` and then times out. The hotel is undone first. The undo of `book_trip` runs
+next, and once more when its request can no longer take effect. Only then is the OK sent.
+
 A successful call cannot be changed, so it is rolled back by compensating a separate *undo call*. Raising `PersonNeeded`
 escalates to an operator. Raising `NoAnswer` ends the attempt without reporting anything.
 """
@@ -42,20 +45,12 @@ from epochfence.clients.outcomes import Escalated
 from epochfence.clients.token import FenceToken
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import LogError
-from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import (
-    CLAIMS_LABEL,
-    KEY_LABEL,
-    KEY_RUN_LABEL,
-    LINEAGE_LABEL,
-    ROLLBACK,
-    TRANSACTION,
-    is_undo,
-)
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, is_undo
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 from epochfence.system.asyncio_compat import timeout
 
@@ -99,7 +94,7 @@ class CompensationRunner:
         try:
             await retry(partial(self._compensate, run))
         except UndoFailedError as failure:
-            raise failure.args[0] from None
+            raise failure.args[0] from None  # it was wrapped so that `retry` cannot mistake it for a log outage
         except PersonNeeded as error:
             call = self._recovery.require_live_call(run)
             if error.reason != ReasonCode.NO_UNDO:
@@ -149,7 +144,9 @@ async def _load_aborted_target(call_log: CallLog, run: CompensationRun) -> UndoT
 def _build_effect(run: CompensationRun, labels: dict[str, str]) -> Effect:
     """Build the argument for the tool's undo. `_close_start_ledger` fills in `before` later."""
     key = run.call_idempotency_key
-    return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, get_user_labels(labels), True, run)
+    arguments = run.arguments or b""
+    labels = get_user_labels(labels)
+    return Effect(run.call_id, arguments, key, answer=run.evidence, before=None, labels=labels, is_last=True, run=run)
 
 
 async def _require_current_epoch(recovery: CallRecovery, run: CompensationRun) -> None:
@@ -195,9 +192,8 @@ class CompensationAttempt:
         if is_finishing(self._target.labels):
             self._attempts = await self._reconcile()
         elif self._tool.idempotent:
-            self._attempts = await AttemptLedger(
-                self._call_log, self._target.ref, Attempts(), finishes=False
-            ).set_outcome(AttemptOutcome.DROPPED)
+            ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
+            self._attempts = await ledger.set_outcome(AttemptOutcome.DROPPED)  # no new attempt can start after this
         local_run = self._services.open_calls.runs.get(self._run.call_id)
         if local_run is not None:
             local_run.apply(RunEvent.ABORTED)
@@ -205,12 +201,14 @@ class CompensationAttempt:
         lease = self._create_lease()
         kind = parse_call_kind(self._effect.call_id)
 
+        # A run that resumes after user input inherits nested calls, so it may have some even if it never started.
+        is_resumed = LINEAGE_LABEL in self._target.labels
         nested_error = None
-        if kind == ROLLBACK:
+        if kind == relations.ROLLBACK:
             await self._rollbacks.compensate(self._run.call_id, self._run.arguments)
-        elif self._target.may_have_nested_calls and (has_started or LINEAGE_LABEL in self._target.labels):
+        elif self._target.may_have_nested_calls and (has_started or is_resumed):
             nested_error = await self._roll_back_nested_calls([] if local_run is None else local_run.nested_call_ids)
-        if has_started and kind not in (ROLLBACK, TRANSACTION):
+        if has_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
             await self._remove_effect(lease)
         if nested_error is not None:
             # The escalation is recorded in the same ledger, so the lease release must be written first.
@@ -227,10 +225,8 @@ class CompensationAttempt:
 
     async def _claim_resources(self, start: StartEntry) -> None:
         """Wait for the call's resources, and claim them. Raises NoAnswer if an operator has closed it meanwhile."""
-        compensated_ref = CallRef(self._run.call_id, self._run.token.incarnation)
-        await self._services.resources.claim_for_undo(
-            compensated_ref, self._target.ref, start.claims, self._tool.quiet_ms
-        )
+        undo_ref = CallRef(self._run.call_id, self._run.token.incarnation)
+        await self._services.resources.claim_for_undo(undo_ref, self._target.ref, start.claims, self._tool.quiet_ms)
         await _require_current_epoch(self._recovery, self._run)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
@@ -244,9 +240,8 @@ class CompensationAttempt:
     async def _reconcile(self) -> Attempts:
         """Conclude forward recovery and return the final attempt state. Raises NoAnswer if the call is kept."""
         call = self._recovery.require_live_call(self._run)
-        ledger = AttemptLedger(
-            self._call_log, self._target.ref, initial_attempts(self._opened_ms(call), call.timeouts_ms[0])
-        )
+        timeout_ms, _ = call.timeouts_ms
+        ledger = AttemptLedger(self._call_log, self._target.ref, initial_attempts(self._opened_ms(call), timeout_ms))
         if is_undo(self._run.call_id):
             return (await ledger.read()).attempts
         opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, CLAIMS_LABEL in self._target.labels)
@@ -273,9 +268,7 @@ class CompensationAttempt:
         """Return the tool's phase if this process ran its only attempt, otherwise None."""
         local_run = self._services.open_calls.runs.get(self._run.call_id)
         has_several_attempts = self._attempts is not None and self._attempts.started_count > 1
-        if local_run is None or has_several_attempts:
-            return None
-        return local_run.phase
+        return None if local_run is None or has_several_attempts else local_run.phase
 
     def _may_have_expired(self) -> bool:
         """Whether the call's ledgers may have expired, in which case an empty ledger proves nothing."""
@@ -285,14 +278,13 @@ class CompensationAttempt:
     async def _roll_back_nested_calls(self, local_call_ids: list[str]) -> PersonNeeded | None:
         """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
         call = self._services.open_calls.calls.get(self._run.call_id)
-        # The first attempt may have removed whatever blocked a nested undo. Further retries would only repeat the
-        # alerts.
+        # The first attempt may have removed whatever blocked a nested undo. More retries would only repeat the alerts.
         retry_refused = call is None or not call.is_undo_refused or call.undo_failures <= 1
         parent = RollbackParent(self._target.ref, self._target.lineage, LINEAGE_LABEL in self._target.labels)
-        nested = await self._services.rollback.roll_back_nested_calls(
-            parent, local_call_ids, retry_refused=retry_refused
-        )
-        if nested.is_empty and parse_call_kind(self._effect.call_id) == TRANSACTION and self._may_have_expired():
+        executor = self._services.rollback
+        nested = await executor.roll_back_nested_calls(parent, local_call_ids, retry_refused=retry_refused)
+        is_transaction = parse_call_kind(self._effect.call_id) == relations.TRANSACTION
+        if nested.is_empty and is_transaction and self._may_have_expired():
             return PersonNeeded("the log has forgotten its calls")
         if not nested.is_empty and not is_undo(self._run.call_id):
             heartbeat = await self._call_log.ledger(ledgers.heartbeats(self._target.ref)).fetch_newest_entry()
@@ -347,24 +339,21 @@ class CompensationAttempt:
             completed_stage=completed_stage,
             head_start_ms=self._recovery.head_start_ms(call),
         )
-        if self._attempts is None:
-            return inputs
-        return self._adjust_for_attempts(inputs, self._attempts)
+        return inputs if self._attempts is None else self._adjust_for_attempts(inputs, self._attempts)
 
     def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
         """Add what the attempt ledger shows: how long requests can still take effect, and whether any did."""
         has_other_requests = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
-        had_no_effect = attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()
-        if not is_finishing(self._target.labels):
+        had_no_effect = inputs.had_no_effect
+        had_no_effect |= attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()
+        if is_finishing(self._target.labels):
+            inputs = replace(inputs, deadline_ms=0)  # the ledger covers the deadlines of all attempts
+            lands_ms = settled_at_ms(attempts, inputs.settle_ms)
+        else:
             had_no_effect |= attempts.started_count == 1 and self._recovery.require_live_call(self._run).has_failed_late
-            lands_ms = attempts.lands_until_ms if has_other_requests else 0
-            return replace(inputs, other_attempts_land_ms=lands_ms, had_no_effect=inputs.had_no_effect or had_no_effect)
-        return replace(
-            inputs,
-            deadline_ms=0,
-            other_attempts_land_ms=settled_at_ms(attempts, inputs.settle_ms) if has_other_requests else 0,
-            had_no_effect=inputs.had_no_effect or had_no_effect,
-        )
+            lands_ms = attempts.lands_until_ms
+        other_attempts_land_ms = lands_ms if has_other_requests else 0
+        return replace(inputs, other_attempts_land_ms=other_attempts_land_ms, had_no_effect=had_no_effect)
 
     def _is_caused_by_late_result(self) -> bool:
         """The initial idempotency key ends in ":compensate", and only a late Result replaces it."""
@@ -407,9 +396,8 @@ class CompensationAttempt:
             except NoEffect:
                 is_refused = True
         self._lookup_count += 1
-        self._next_lookup_ms = (
-            None if is_refused else self._call_log.now_ms() + compute_backoff_ms(self._tool, self._lookup_count)
-        )
+        backoff_ms = compute_backoff_ms(self._tool, self._lookup_count)
+        self._next_lookup_ms = None if is_refused else self._call_log.now_ms() + backoff_ms
 
     async def _try_stage(self, lease: UndoLease, stage: UndoStage) -> bool:
         """Run a stage. Return False if this process cannot run the undo right now (see `Tool.can_undo`)."""
@@ -459,16 +447,14 @@ class CompensationAttempt:
                 raise
             # The undo can run without the result.
             return effect
-        self._next_lookup_ms = (
-            None if result is not None else self._call_log.now_ms() + compute_backoff_ms(self._tool, 0)
-        )
+        self._next_lookup_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, 0) if result is None else None
         return replace(effect, answer=result)
 
     # ---- completion --------------------------------------------------------------------------------------------------
 
     async def _wait_before_ok(self, lease: UndoLease) -> None:
         """Wait until it is safe to send the OK. The process that ran the final stage goes first."""
-        await lease.complete_stage(UndoStage.FINAL, None)
+        await lease.complete_stage(UndoStage.FINAL, undo=None)
         if self._start_entry is not None:
             await lease.wait_for_release()  # the next call on the resource would wait for an unreleased lease
             # A request from a failed undo attempt may still take effect.

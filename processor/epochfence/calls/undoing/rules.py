@@ -30,7 +30,7 @@ _FAILURE_REPORT_TIMEOUT_MS = 10_000
 
 
 class UndoStage(IntEnum):
-    """The values are stored in the `undos` ledger."""
+    """The values are stored in the `undo_leases` ledger."""
 
     IMMEDIATE = 1
     INTERMEDIATE = 2
@@ -113,13 +113,10 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
     lands_until_ms = max(inputs.deadline_ms, inputs.tool_ended_ms or 0) + inputs.settle_ms
     if inputs.has_result:
         schedule[UndoStage.IMMEDIATE] = 0
-        schedule[UndoStage.FINAL] = max(
-            inputs.other_attempts_land_ms, lands_until_ms if inputs.settles_after_result else 0
-        )
+        result_lands_ms = lands_until_ms if inputs.settles_after_result else 0
+        schedule[UndoStage.FINAL] = max(inputs.other_attempts_land_ms, result_lands_ms)
     else:
-        first_undo_ms = 0
-        if inputs.tool_ended_ms is None:
-            first_undo_ms = inputs.linger_until_ms
+        first_undo_ms = inputs.linger_until_ms if inputs.tool_ended_ms is None else 0
         schedule[UndoStage.FINAL] = max(lands_until_ms, inputs.other_attempts_land_ms, first_undo_ms)
         if inputs.has_undo:
             schedule[UndoStage.IMMEDIATE] = first_undo_ms
@@ -129,7 +126,7 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
             settled_ms = inputs.tool_ended_ms + inputs.settle_ms
             if settled_ms + _MIN_STAGE_GAP_MS < schedule[UndoStage.FINAL]:
                 schedule[UndoStage.INTERMEDIATE] = settled_ms
-    return {stage: at_ms and at_ms + inputs.head_start_ms for stage, at_ms in schedule.items()}
+    return {stage: at_ms + inputs.head_start_ms if at_ms else 0 for stage, at_ms in schedule.items()}
 
 
 class LeaseState(Enum):

@@ -4,7 +4,7 @@ Without it, a slow duplicate undo could remove the effect of the next call. An u
 (*stage*) does all its waiting before the final check:
 
 1. Wait for the call's resources, a concurrency slot and a thread.
-2. Acquire the lease by appending to the call's `undos` ledger. It lasts as long as the undo's request can take effect.
+2. Acquire the lease by appending to the call's `undo_leases` ledger. It lasts while the undo's request can take effect.
 3. Run the tool's lookup, which may be slow.
 4. Check that the lease is still held and the call is still open, then start the undo immediately.
 5. Release the lease with another entry.
@@ -39,6 +39,7 @@ StageFunction = Callable[[AsyncCallback], Awaitable[None]]
 """Runs one stage. It must await its argument, the final check, immediately before calling the tool's undo."""
 
 _MIN_UNDO_TIMEOUT_MS = 120_000
+_MAX_TIMEOUT_DOUBLINGS = 10
 _RENEW_AFTER_S = 0.25
 """The final check renews a lease that is older than this, so that the undo gets the full duration."""
 
@@ -91,14 +92,13 @@ class UndoLease:
             if undo is not None and not self._assume_empty_ledger:
                 await self._recovery.wait_until_current()  # a lagging replica must not take a claim or the lease
             newest = await self._load_newest(self._recovery.require_due(self._run))
-            call = self._recovery.require_due(self._run)
+            call = self._recovery.require_due(self._run)  # the call may have changed during the read
             self.in_doubt_until_ms = newest.doubt_until_ms
             state, entry = evaluate_lease(newest, self._run.idempotency_key, stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
-            if state is LeaseState.TAKEN or is_failure_report_pending(
-                newest, call.attempt_seq, self._call_log.now_ms()
-            ):
+            has_failed_elsewhere = is_failure_report_pending(newest, call.attempt_seq, self._call_log.now_ms())
+            if state is LeaseState.TAKEN or has_failed_elsewhere:
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
                 await self._recovery.wait_for_change(self._run, next_poll_ms, newest.lease_until_ms)
             elif await self._run_stage(call, entry, stage, undo):
@@ -112,9 +112,7 @@ class UndoLease:
 
     async def _load_newest(self, call: UnfinishedCall) -> UndoLeaseEntry:
         """Read the newest entry, and save the ledger's length for the next compare-and-append."""
-        head = None
-        if not self._assume_empty_ledger:
-            head = await self._ledger.fetch_head()
+        head = None if self._assume_empty_ledger else await self._ledger.fetch_head()
         self._assume_empty_ledger = False
         self._entry_count = 0 if head is None else head.count
         newest = await self._ledger.read_newest_record(head)
@@ -189,18 +187,15 @@ class UndoLease:
     async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
         """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
         attempt_seq = call.attempt_seq
-        # A hung undo is retried. The timeout doubles after each failure, so that a merely slow undo eventually
-        # completes.
-        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) << min(call.undo_failures, 10)
+        # A hung undo is retried. The timeout doubles after each failure, so a merely slow undo eventually completes.
+        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) * 2 ** min(call.undo_failures, _MAX_TIMEOUT_DOUBLINGS)
         try:
             async with timeout(timeout_ms / 1000):
                 await undo(partial(self._final_check, call, entry))
         except Exception as error:
             failure_entry = entry
             if not isinstance(error, NoAnswer):
-                failure_entry = replace(
-                    failure_entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms()
-                )
+                failure_entry = replace(entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
             if not isinstance(error, NotCompensated | NoAnswer):
                 started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
                 failure_entry = replace(failure_entry, doubt_until_ms=started_ms + self._lease_ms)

@@ -91,9 +91,8 @@ class LegacyReplicaMonitor:
             what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
         if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
-            self._open_calls.add_target(
-                call.call_id, compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
-            )
+            target = compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
+            self._open_calls.add_target(call.call_id, target)
         call_log = self._call_log
         await asyncio.sleep((_settled_ms(call) - call_log.now_ms()) / 1000)
         now_ms = call_log.connection.now_ms()
@@ -157,9 +156,7 @@ def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
 
 def _must_settle(call: UnfinishedCall) -> bool:
     """Whether `_settled_ms` is the earliest time at which this version would close the call."""
-    dispatch = None
-    if call.undo_decision is not None:
-        dispatch = call.undo_decision.decision.dispatch
+    dispatch = None if call.undo_decision is None else call.undo_decision.decision.dispatch
     if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
         return False
     if get_block_kind(call.call_id, call.tool.name) is not None:
