@@ -130,3 +130,13 @@ async def test_a_ledger_that_was_forgotten_is_read_from_its_new_start(fleet):
         await first.mark_pending(delivery_of("b"))
         await second.refresh()
     assert list(second.pending) == ["b"]
+
+
+@scenario
+async def test_memory_does_not_grow_with_the_accounts_of_another_replica(fleet, monkeypatch):
+    monkeypatch.setattr("epochfence.calls.finishing.deliveries._READ_WINDOW", 2)
+    async with two_views(await fleet.replica()) as (first, second):
+        for account in "abcd":
+            await first.record_request(delivery_of(account, account=account))
+            await second.refresh()
+    assert list(second._latest_by_environment) == ["c", "d"]

@@ -244,7 +244,9 @@ class DeliveryTracker:
         self.record_client_write(delivery.environment, delivery.digest)
         self._peer_requests[entry.call_id] = self._latest_by_environment[delivery.environment] = delivery
         if len(self._peer_requests) > _READ_WINDOW:
-            del self._peer_requests[next(iter(self._peer_requests))]
+            evicted = self._peer_requests.pop(next(iter(self._peer_requests)))
+            if self._latest_by_environment.get(evicted.environment) is evicted:
+                del self._latest_by_environment[evicted.environment]
 
     async def find_running_duplicate(self, delivery: Delivery) -> Delivery | None:
         """Find an earlier identical call that is still running on another replica.
