@@ -52,6 +52,7 @@ from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
+from epochfence.compat.calls.undo_barrier import count_lease_entries
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.failed_undos import has_no_undo
@@ -521,7 +522,7 @@ class RollbackExecutor:
             async for state in states:
                 if is_settled(state):
                     return True
-        if await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry() is not None:
+        if await count_lease_entries(self._call_log, to_call_ref(undo_state)):
             return True
         execution.unavailable_tools.add(loaded.call.tool)
         return False
