@@ -16,15 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs
+from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.observed import load_observations
-from epochfence.mcp_proxy.authoring.resource_guessing import (
-    find_identifier_paths,
-    find_shared_resources,
-    group_by_kind,
-    guess_undo_resources,
-)
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
 from epochfence.mcp_proxy.config import Config, ToolConfig, parse_config, read_config
 from epochfence.mcp_proxy.json_paths import uses_root
@@ -97,6 +91,14 @@ class ToolAssessment(NamedTuple):
     comment_lines: list[str]
 
     @property
+    def new_lines(self) -> list[str]:
+        return [*format_toml_lines(self.new_keys), *self.comment_lines]
+
+    @property
+    def extends_table(self) -> bool:
+        return self.config is not None and bool(self.new_keys or self.comment_lines)
+
+    @property
     def undo_summary(self) -> str:
         if not self.tool.has_effect and self.config is None:
             return "only reads"
@@ -128,9 +130,8 @@ def _describe_undo(name: str, table: ToolConfig) -> str:
     undo = table.undo or table.undo_new
     if config_mistakes.is_write_back(name, undo, table.undo_arguments):
         return "written back"
-    if uses_root(table.templates, "result"):
-        return f"by {undo}, from its answer"
-    return f"by {undo}, from its arguments"
+    source = "answer" if uses_root(table.templates, "result") else "arguments"
+    return f"by {undo}, from its {source}"
 
 
 async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment]:
@@ -143,15 +144,14 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     missing = [ListedTool(name) for name in config.tools if name not in tools]
-    return _add_resources(
-        [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]
-    )
+    assessments = [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]
+    return _add_resources(assessments)
 
 
 def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
     """Suggest a `resource` for each new table and new undo, and for other tools that change the same objects."""
     undo_resources = {
-        assessment.tool.name: guess_undo_resources(assessment.tool, assessment.guess)
+        assessment.tool.name: resource_guessing.guess_undo_resources(assessment.tool, assessment.guess)
         for assessment in assessments
         if assessment.new_keys and assessment.guess
     }
@@ -164,13 +164,14 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
         tool = assessment.tool
         if not tool.has_effect or (assessment.config is not None and assessment.config.resource):
             return assessment
-        resources = undo_resources.get(tool.name, []) + find_shared_resources(tool, all_undo_resources)
+        shared_resources = resource_guessing.find_shared_resources(tool, all_undo_resources)
+        resources = undo_resources.get(tool.name, []) + shared_resources
         if assessment.config is None:
-            resources += find_identifier_paths(tool)
+            resources += resource_guessing.find_identifier_paths(tool)
         resources = list(dict.fromkeys(resources))
         if not resources:
             return assessment
-        resource = group_by_kind(tool, resources) if uses_kinds else resources
+        resource = resource_guessing.group_by_kind(tool, resources) if uses_kinds else resources
         return assessment._replace(new_keys={"resource": resource} | assessment.new_keys)
 
     return [add_resource(assessment) for assessment in assessments]
@@ -183,7 +184,8 @@ def _assess_tool(
     table = config.tools.get(tool.name)
     guess = None
     proven_keys = None
-    if tool.has_effect and tool.name in tools and (table is None or not (table.has_undo or table.before)):
+    has_undo_settings = table is not None and (table.has_undo or table.before)
+    if tool.has_effect and tool.name in tools and not has_undo_settings:
         guess = guess_undo(tool, tools)
     if guess is not None:
         proven_keys = proofs.load_proven_keys(path, config.server, tool.name, guess)
@@ -191,14 +193,14 @@ def _assess_tool(
         guess = None  # a user has removed the suggestion
     comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
     if table is None:
-        return ToolAssessment(tool, None, guess, [], proven_keys or {}, comment)
+        return ToolAssessment(tool, None, guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment)
     warnings = [
         *config_mistakes.find_server_mismatches(tool.name, table, tools),
         *config_mistakes.find_static_mistakes(table),
         *config_mistakes.find_risks(tool, table),
     ]
     new_keys = {key: value for key, value in (proven_keys or {}).items() if key not in table.model_fields_set}
-    if guess is None or (comment and comment[-1] in config_text):
+    if guess is None or (comment and comment[-1] in config_text):  # nothing new to suggest
         comment = []
     return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
 
@@ -215,28 +217,11 @@ def format_new_tables(assessments: list[ToolAssessment]) -> str:
 
 def format_table_additions(assessments: list[ToolAssessment]) -> str:
     """Return the lines to add to existing tables, each under its table header."""
-    return "".join(_format_table(assessment, []) for assessment in _select_with_additions(assessments))
-
-
-def _select_with_additions(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
-    return [
-        assessment
-        for assessment in assessments
-        if assessment.config is not None and (assessment.new_keys or assessment.comment_lines)
-    ]
+    return "".join(_format_table(assessment, []) for assessment in assessments if assessment.extends_table)
 
 
 def _format_table(assessment: ToolAssessment, first_lines: list[str]) -> str:
-    return "\n".join(
-        [
-            "",
-            drafts.format_header(assessment.tool.name),
-            *first_lines,
-            *format_toml_lines(assessment.new_keys),
-            *assessment.comment_lines,
-            "",
-        ]
-    )
+    return "\n".join(["", drafts.format_header(assessment.tool.name), *first_lines, *assessment.new_lines, ""])
 
 
 def apply_draft(path: Path, new_config: str, assessments: list[ToolAssessment]) -> None:
@@ -244,16 +229,15 @@ def apply_draft(path: Path, new_config: str, assessments: list[ToolAssessment]) 
 
     `new_config` is the `[server]` table if there is no file yet, and otherwise empty.
     """
-    config_text = new_config or read_file(path)
-    for assessment in _select_with_additions(assessments):
-        has_undo = ToolConfig(**assessment.new_keys).has_undo
-        keep_comment = not assessment.comment_lines and not has_undo
-        lines = [*format_toml_lines(assessment.new_keys), *assessment.comment_lines]
-        config_text = drafts.insert_into_table(
-            config_text, assessment.tool.name, lines, keep_comment=keep_comment, has_undo=has_undo
-        )
+    text = new_config or read_file(path)
+    for assessment in assessments:
+        if assessment.extends_table:
+            name, lines = assessment.tool.name, assessment.new_lines
+            has_undo = ToolConfig(**assessment.new_keys).has_undo
+            keep_comment = not assessment.comment_lines and not has_undo
+            text = drafts.insert_into_table(text, name, lines, keep_comment=keep_comment, has_undo=has_undo)
     if new_config or format_table_additions(assessments) or format_new_tables(assessments):
-        drafts.write_config(path, config_text + format_new_tables(assessments))
+        drafts.write_config(path, text + format_new_tables(assessments))
 
 
 def require_same_server(path: Path, new_config: str) -> None:
@@ -264,6 +248,5 @@ def require_same_server(path: Path, new_config: str) -> None:
     requested = parse_config(new_config, path).server
     if (server.command, server.url) != (requested.command, requested.url):
         address = shlex.join(server.command or [server.url or ""])
-        raise UsageError(
-            f"{path} exists and names another server: {address}. Change it there, or leave the command out"
-        )
+        advice = "Change it there, or leave the command out"
+        raise UsageError(f"{path} exists and names another server: {address}. {advice}")

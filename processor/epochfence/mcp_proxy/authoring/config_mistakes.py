@@ -9,18 +9,10 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
 
+from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.undo_guessing import find_expiry_name
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.json_paths import (
-    EACH,
-    MAKE,
-    is_optional,
-    is_path,
-    iter_nodes,
-    iter_paths,
-    parse_path,
-    uses_root,
-)
+from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
@@ -28,6 +20,7 @@ _MALFORMED_PATH = re.compile(
     r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
 )
 _RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
+_NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
 _PATTERN_KEYS = (
     "absent",
     "before_absent",
@@ -43,7 +36,7 @@ _PATTERN_KEYS = (
 def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
     """Yield the warnings that need no server: malformed paths and slow patterns."""
     for template in table.templates:
-        for value in iter_nodes(template):
+        for value in json_paths.iter_nodes(template):
             if isinstance(value, str) and not is_path(value) and _MALFORMED_PATH.search(value):
                 yield f"{value!r} is sent as this very text. A path is a whole value, and begins with `$.`"
         yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
@@ -85,9 +78,8 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     tool = tools.get(name)
     if tool is None:
         close_matches = get_close_matches(name, tools, n=1)
-        yield "the server has no such tool, so this table fences nothing" + (
-            f". It has {close_matches[0]!r}" if close_matches else ""
-        )
+        hint = f". It has {close_matches[0]!r}" if close_matches else ""
+        yield f"the server has no such tool, so this table fences nothing{hint}"
         return
     for argument in table.unlogged or ():
         if tool.parameters and argument not in tool.parameters:
@@ -149,9 +141,7 @@ def find_dropped_options(
         uses_response = uses_root(arguments, "result") or uses_root(arguments, "before")
         if called_tool not in tools or called_tool == tool.name or uses_response:
             continue
-        for option in tool.find_shared_options(tools[called_tool]):
-            if option not in arguments:
-                yield key, option
+        yield from ((key, option) for option in tool.find_shared_options(tools[called_tool]) if option not in arguments)
 
 
 def _requires_optional_argument(path: str, tool: ListedTool) -> bool:
@@ -164,11 +154,8 @@ def _requires_optional_argument(path: str, tool: ListedTool) -> bool:
 def _check_path_in_schema(path: str, tool: ListedTool, before_tool: ListedTool | None) -> str | None:
     """Return a warning if the path names a field that the input or output schema rules out."""
     root, *segments = parse_path(path)
-    schema = {
-        "arguments": tool.input_schema,
-        "result": tool.output_schema,
-        "before": before_tool.output_schema if before_tool else None,
-    }.get(root)
+    before_schema = before_tool.output_schema if before_tool else None
+    schema = {"arguments": tool.input_schema, "result": tool.output_schema, "before": before_schema}.get(root)
     if root != "arguments":
         if segments[:1] != ["structuredContent"]:
             return None
@@ -181,9 +168,7 @@ def _check_path_in_schema(path: str, tool: ListedTool, before_tool: ListedTool |
         schema_type = schema.get("type")
         if schema_type == "array" and is_item:
             schema = schema.get("items")
-        elif schema_type in ("array", "string", "integer", "number", "boolean") or (
-            schema.get("properties") and name not in schema["properties"]
-        ):
+        elif schema_type in _NON_OBJECT_TYPES or (schema.get("properties") and name not in schema["properties"]):
             return f"{path}: there is no {name!r} in {location}"
         else:
             schema = schema.get("properties", {}).get(name)

@@ -27,12 +27,10 @@ class ConfigWarnings:
         self._reported: set[str] = set()
 
     def report_static_mistakes(self) -> None:
-        for tool_name, tool_config in self._config.tools.items():
-            self._report(tool_name, config_mistakes.find_static_mistakes(tool_config))
-            if may_be_legacy_guess(tool_config) and not proofs.is_proven(
-                self._path, self._config.server, tool_name, tool_config
-            ):
-                self._report_legacy_guess_once(tool_name, tool_config)
+        for name, table in self._config.tools.items():
+            self._report(name, config_mistakes.find_static_mistakes(table))
+            if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
+                self._report_legacy_guess_once(name, table)
 
     def report_server_mismatches(self, tools: Mapping[str, ListedTool]) -> None:
         for tool_name, tool_config in self._config.tools.items():
@@ -48,9 +46,8 @@ class ConfigWarnings:
 
     def _report_legacy_guess_once(self, tool_name: str, tool_config: ToolConfig) -> None:
         """Warn that an older release may have guessed this undo. A marker file limits this to the first client."""
-        marker_file = (
-            self._files.warning_markers / hashlib.sha256(repr((tool_name, tool_config.calls)).encode()).hexdigest()[:16]
-        )
+        digest = hashlib.sha256(repr((tool_name, tool_config.calls)).encode()).hexdigest()
+        marker_file = self._files.warning_markers / digest[:16]
         if marker_file.exists():
             return
         with suppress(OSError):

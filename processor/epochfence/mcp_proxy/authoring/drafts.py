@@ -69,20 +69,14 @@ def format_guess_comment(path: Path, tool: ListedTool, guess: UndoGuess | None) 
     if guess is None:
         return [_NO_UNDO_COMMENT]
     if guess.arguments is None:
-        hint = f"{format_toml_key(guess.tool)} may undo it, but the server does not describe the answer of {format_toml_key(tool.name)}"
-        return [f"# {hint}.", _OBSERVE_COMMENT]
-    needed_by_undo = [
-        parse_path(source)[1]
-        for source in iter_paths(guess.arguments)
-        if uses_root(source, "arguments") and not is_optional(source)
-    ]
+        caveat = f"the server does not describe the answer of {format_toml_key(tool.name)}"
+        return [f"# {format_toml_key(guess.tool)} may undo it, but {caveat}.", _OBSERVE_COMMENT]
+    argument_paths = [source for source in iter_paths(guess.arguments) if uses_root(source, "arguments")]
+    needed_by_undo = [parse_path(source)[1] for source in argument_paths if not is_optional(source)]
     example = {name: _make_example_value(tool.parameters[name]) for name in (*tool.required, *needed_by_undo)}
     command = shlex.join(["epochfence", "mcp", "probe", str(path), tool.name, json.dumps(example), "--apply"])
-    return [
-        _GUESS_COMMENT,
-        "#   " + re.sub(r"[\x00-\x1f\x7f]", "?", command),
-        *(f"# {line}" for line in format_toml_lines(guess.as_table())),
-    ]
+    command = re.sub(r"[\x00-\x1f\x7f]", "?", command)  # TOML forbids control characters in comments
+    return [_GUESS_COMMENT, f"#   {command}", *(f"# {line}" for line in format_toml_lines(guess.as_table()))]
 
 
 def _make_example_value(schema: Mapping[str, Any]) -> Any:
@@ -116,12 +110,11 @@ def insert_into_table(config_text: str, name: str, new_lines: list[str], *, keep
     lines = config_text.splitlines()
     table_range = _find_table_range(lines, name)
     if not table_range.start:
-        raise UsageError(
-            f"the config has no line {format_header(name)}: add these keys yourself: {'; '.join(new_lines)}"
-        )
-    existing_lines = [
-        lines[index] for index in table_range if keep_comment or not _GENERATED_COMMENT.fullmatch(lines[index])
-    ]
+        keys = "; ".join(new_lines)
+        raise UsageError(f"the config has no line {format_header(name)}: add these keys yourself: {keys}")
+    existing_lines = [lines[index] for index in table_range]
+    if not keep_comment:
+        existing_lines = [line for line in existing_lines if not _GENERATED_COMMENT.fullmatch(line)]
     if has_undo:
         existing_lines = [line for line in existing_lines if line != FINISH_LINE]
     return "\n".join([*lines[: table_range.start], *new_lines, *existing_lines, *lines[table_range.stop :]]) + "\n"

@@ -27,17 +27,19 @@ def is_url(command: list[str]) -> bool:
     return len(command) == 1 and command[0].startswith(("http://", "https://"))
 
 
+def _to_server_keys(command: list[str]) -> dict[str, str | list[str]]:
+    return {"url": command[0]} if is_url(command) else {"command": command}
+
+
 def format_server_table(name: str, command: list[str]) -> list[str]:
-    if is_url(command):
-        return ["[server]", *format_toml_lines({"name": name, "url": command[0]})]
-    return ["[server]", *format_toml_lines({"name": name, "command": command})]
+    return ["[server]", *format_toml_lines({"name": name, **_to_server_keys(command)})]
 
 
 def write_default_config(command: list[str]) -> Path:
     """Write the config if needed, export the command for the daemon, and return the path. Raises UsageError."""
     name = f"{_derive_server_name(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
     path = get_generated_configs_directory() / f"{name}.toml"
-    os.environ[SERVER_VARIABLE] = json.dumps({"url": command[0]} if is_url(command) else {"command": command})
+    os.environ[SERVER_VARIABLE] = json.dumps(_to_server_keys(command))
     text = "\n".join([*format_server_table(name, [MASK]), 'other_tools = "finish"', ""])
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

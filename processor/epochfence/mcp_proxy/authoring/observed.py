@@ -45,9 +45,8 @@ def _iter_result_paths(result: dict[str, Any]) -> Iterator[str]:
     """Yield the paths in `structuredContent`, or else in the first text part that is JSON."""
     structured = result.get("structuredContent")
     if isinstance(structured, dict):
-        yield from _iter_leaf_paths(structured, "$.result.structuredContent", _MAX_DEPTH)
-        return
-    yield from _iter_leaf_paths(parse_result_json(result), "$.result.json", _MAX_DEPTH)
+        return _iter_leaf_paths(structured, "$.result.structuredContent", _MAX_DEPTH)
+    return _iter_leaf_paths(parse_result_json(result), "$.result.json", _MAX_DEPTH)
 
 
 def _iter_leaf_paths(value: Any, path: str, depth: int) -> Iterator[str]:

@@ -32,14 +32,8 @@ from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.mcp_proxy.transport.messages import (
-    RpcMessage,
-    ServerResponse,
-    UpstreamServer,
-    build_request,
-    parse_message,
-    to_line,
-)
+from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
@@ -110,10 +104,8 @@ class DelayingServer:
             if "method" not in message and (name := self._tool_by_request_id.pop(str(message.get("id")), None)):
                 response = ServerResponse(message, line)
                 error = get_error_text(response)
-                self._report_step(
-                    "server",
-                    f"{name} {'says' if error is None else 'fails'}: {error or get_result_text(response.result)}",
-                )
+                verb = "says" if error is None else "fails"
+                self._report_step("server", f"{name} {verb}: {error or get_result_text(response.result)}")
             yield line
 
     def close_input(self) -> None:
@@ -178,12 +170,9 @@ class McpProbe:
         """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""
         if not self.is_proven:
             return
-        trial = self._trial
-        table = trial.learned_keys or {
-            "undo": self._tool_config.undo,
-            "undo_arguments": self._tool_config.undo_arguments,
-        }
-        save_proof(self._path, self._config.server, self._tool, trial.guess, table)
+        configured_undo = {"undo": self._tool_config.undo, "undo_arguments": self._tool_config.undo_arguments}
+        table = self._trial.learned_keys or configured_undo
+        save_proof(self._path, self._config.server, self._tool, self._trial.guess, table)
 
     # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
@@ -197,17 +186,16 @@ class McpProbe:
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
             if not self.undo_tool and (guess is None or guess.arguments is None or self._tool_config.before):
                 raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
-            report_step = partial(self._report_step, "probe")
             self._trial = UndoTrial(
                 session,
                 self._tool,
                 tools,
-                self._tool_config,
-                guess,
-                self._extra_reads,
-                self._ignored_tools,
-                report_step,
-                self._recorder,
+                config=self._tool_config,
+                guess=guess,
+                extra_reads=self._extra_reads,
+                ignored_tools=self._ignored_tools,
+                report_step=partial(self._report_step, "probe"),
+                recorder=self._recorder,
             )
             server.unreported_tools = {request.tool for request in self._trial.build_state_reads(self._arguments)}
             with self._recorder.checking(ProbeCheck.UNDO_WITH_ANSWER):
@@ -236,18 +224,16 @@ class McpProbe:
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as directory:
             settings = load_settings(log=f"file:{directory}/probe.epochfence", bootstrap_servers=None)
-            fence = ProxyFence(
-                config, DaemonFiles(Path(directory) / "place").create(), self._reject_new_session, settings
-            )
+            files = DaemonFiles(Path(directory) / "place").create()
+            fence = ProxyFence(config, files, self._reject_new_session, settings)
             fence_task = asyncio.create_task(fence.run())
             try:
                 async with timeout(_UNDO_TIMEOUT_S):
                     await fence.wait_until_ready()
                     state_diff = await self._make_fenced_late_call(fence)
             except TimeoutError:
-                raise EpochfenceError(
-                    f"the call was not undone within {_UNDO_TIMEOUT_S:.0f} s. Check its effect"
-                ) from None
+                message = f"the call was not undone within {_UNDO_TIMEOUT_S:.0f} s. Check its effect"
+                raise EpochfenceError(message) from None
             async with connect(settings) as connection:
                 assert isinstance(connection, ListsCalls)
                 is_escalated = bool(await connection.calls(lambda record: not record.closed))
@@ -276,7 +262,7 @@ class McpProbe:
             if session.sender_meta:
                 params["_meta"] = session.sender_meta
             while server.should_hold_next:  # on a busy machine the short deadline may pass before the call starts
-                await session.handle_client_line(to_line(build_request(_REQUEST_ID, "tools/call", params)))
+                await session.handle_client_line(to_line(messages.build_request(_REQUEST_ID, "tools/call", params)))
                 while (response := await client_inbox.get()).get("id") != _REQUEST_ID:
                     pass
                 self._report_step("client", f"is told: {get_result_text(response['result'])}")
@@ -296,14 +282,12 @@ class McpProbe:
         self, fence: SessionFence | None = None, send_to_client: Callable[[bytes], Awaitable[None]] | None = None
     ) -> AsyncIterator[tuple[Session, DelayingServer]]:
         """Start a phase: launch the server behind a `DelayingServer`, and reset the steps and their clock."""
-        wrappers: list[DelayingServer] = []
 
         def wrap_server(server: UpstreamServer) -> UpstreamServer:
-            wrappers.append(DelayingServer(server, self._tool, self._report_step))
-            return wrappers[0]
+            self._servers.append(DelayingServer(server, self._tool, self._report_step))
+            return self._servers[-1]
 
         async with open_session(self._config, wrap_server, fence, send_to_client) as session:
             self._phase_started_s = time.monotonic()
             self._recorder.steps.clear()
-            self._servers += wrappers
-            yield session, wrappers[0]
+            yield session, self._servers[-1]

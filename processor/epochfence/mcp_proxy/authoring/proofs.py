@@ -20,33 +20,29 @@ _PROBE_VERSION = 2
 
 
 def save_proof(
-    config_path: Path, server: ServerConfig, tool_name: str, guess: UndoGuess | None, table: dict[str, Any]
+    config_path: Path, server: ServerConfig, tool: str, guess: UndoGuess | None, table: dict[str, Any]
 ) -> None:
     """Store a tool's verified keys. `guess` is None if the undo came from the config."""
     proofs = _load_proofs(config_path)
-    proofs[tool_name] = {"of": _fingerprint(server, guess), "server": _fingerprint(server, None), "table": table}
+    proofs[tool] = {"of": _fingerprint(server, guess), "server": _fingerprint(server, None), "table": table}
     file = get_daemon_files(config_path).create().verified_undos
     replace_file(file, json.dumps(proofs))
 
 
-def load_proven_keys(
-    config_path: Path, server: ServerConfig, tool_name: str, guess: UndoGuess
-) -> dict[str, Any] | None:
+def load_proven_keys(config_path: Path, server: ServerConfig, tool: str, guess: UndoGuess) -> dict[str, Any] | None:
     """Return the verified keys, or None if this guess has not been probed on this server."""
-    proof = _load_proofs(config_path).get(tool_name, {})
+    proof = _load_proofs(config_path).get(tool, {})
     return None if proof.get("of") != _fingerprint(server, guess) else dict(proof["table"])
 
 
-def is_proven(config_path: Path, server: ServerConfig, tool_name: str, tool_config: ToolConfig) -> bool:
+def is_proven(config_path: Path, server: ServerConfig, tool: str, tool_config: ToolConfig) -> bool:
     """Whether the configured undo has been verified on this server."""
-    proof = _load_proofs(config_path).get(tool_name, {})
+    proof = _load_proofs(config_path).get(tool, {})
     if proof.get("server") != _fingerprint(server, None):
         return False
     proven_keys = proof["table"]
-    return (proven_keys.get("undo"), proven_keys.get("undo_arguments", {})) == (
-        tool_config.undo,
-        tool_config.undo_arguments,
-    )
+    is_same_tool = proven_keys.get("undo") == tool_config.undo
+    return bool(is_same_tool and proven_keys.get("undo_arguments", {}) == tool_config.undo_arguments)
 
 
 def _load_proofs(config_path: Path) -> dict[str, Any]:

@@ -9,14 +9,9 @@ from typing import Final
 
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, find_move_parameters
 from epochfence.mcp_proxy.json_paths import is_path, iter_paths, join_path, parse_path, uses_root
-from epochfence.mcp_proxy.transport.tool_hints import (
-    CONTENT_PARAMETERS,
-    IDENTIFIER_PARAMETERS,
-    ListedTool,
-    as_object,
-    get_properties,
-    split_singular_words,
-)
+from epochfence.mcp_proxy.transport import tool_hints
+from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, IDENTIFIER_PARAMETERS, ListedTool
+from epochfence.text.names import split_singular_words
 
 _QUALIFIER_WORDS: Final = frozenset(
     ["dest", "destination", "dst", "from", "new", "old", "output", "parent", "source", "src", "target", "to"]
@@ -32,16 +27,13 @@ def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
     """
     # A single new object has no id before the call. Only list items that the caller names can be locked.
     if guess.uses_result:
-        argument_paths = [
-            path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)
-        ]
-        return [path for path in argument_paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
+        paths = [path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)]
+        return [path for path in paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
     # A move changes both its source and its destination.
     if guess.tool == tool.name and not uses_root(guess.arguments, "before"):
         return [join_path("$.arguments", name) for name in find_move_parameters(tool) or ()]
-    passed_to_undo = [
-        name for name in tool.required if name in (guess.arguments or {}) and name not in CONTENT_PARAMETERS
-    ]
+    undo_arguments = guess.arguments or {}
+    passed_to_undo = [name for name in tool.required if name in undo_arguments and name not in CONTENT_PARAMETERS]
     string_parameters = [name for name in passed_to_undo if tool.parameters[name].get("type", "string") == "string"]
     if not string_parameters:
         return [tool.name_words[-1]]
@@ -51,18 +43,20 @@ def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
 
 def _is_list_item_field(segments: tuple[str, ...], tool: ListedTool) -> bool:
     """Whether segments such as `("entities", "*", "name")` refer to a field of a list parameter's items."""
-    return len(segments) == 3 and segments[2] in get_properties(
-        as_object(tool.parameters.get(segments[0], {}).get("items"))
-    )
+    if len(segments) != 3:
+        return False
+    parameter, _, field = segments
+    item_schema = tool_hints.as_object(tool.parameters.get(parameter, {}).get("items"))
+    return field in tool_hints.get_properties(item_schema)
 
 
 def find_identifier_paths(tool: ListedTool) -> list[str]:
     """Return the paths of required identifier parameters. Even without an undo, calls on one object need ordering."""
-    names = [
-        name
-        for name in tool.required
-        if split_singular_words(name) and split_singular_words(name)[-1] in IDENTIFIER_PARAMETERS
-    ]
+    return _find_paths_by_last_word(tool.required, set(IDENTIFIER_PARAMETERS))
+
+
+def _find_paths_by_last_word(parameters: Iterable[str], words: set[str]) -> list[str]:
+    names = [name for name in parameters if words.intersection(split_singular_words(name)[-1:])]
     return [join_path("$.arguments", name) for name in names]
 
 
@@ -71,15 +65,9 @@ def find_shared_resources(tool: ListedTool, resources: Iterable[str]) -> list[st
 
     A parameter matches a path that ends in the same word. A word of the tool's name matches an equal literal.
     """
-    paths = {resource for resource in resources if is_path(resource)}
-    last_words = {
-        word for resource in paths if len(parse_path(resource)) == 2 for word in split_singular_words(resource)[-1:]
-    }
-    matching_paths = [
-        join_path("$.arguments", name)
-        for name in tool.parameters
-        if last_words.intersection(split_singular_words(name)[-1:])
-    ]
+    top_level_paths = {resource for resource in resources if is_path(resource) and len(parse_path(resource)) == 2}
+    last_words = {word for path in top_level_paths for word in split_singular_words(path)[-1:]}
+    matching_paths = _find_paths_by_last_word(tool.parameters, last_words)
     return matching_paths + sorted(set(resources).intersection(tool.name_words))
 
 
@@ -92,19 +80,16 @@ def group_by_kind(tool: ListedTool, resources: list[str]) -> dict[str, str | lis
         else:
             # A literal such as "row" locks all rows.
             table.setdefault(resource, []).append("all")
-    return {kind: values if values[1:] else values[0] for kind, values in table.items()}
+    return {kind: values if len(values) > 1 else values[0] for kind, values in table.items()}
 
 
 def _guess_kind(path: str, tool: ListedTool) -> str:
     """Return "issue" for `issue_id`, and also for the `id` parameter of `close_issue`."""
-    words = [
-        word for name in parse_path(path)[1:] for word in split_singular_words(name) if word not in _QUALIFIER_WORDS
-    ]
+    _, *segments = parse_path(path)
+    words = [word for name in segments for word in split_singular_words(name) if word not in _QUALIFIER_WORDS]
     if not words or _FILE_WORDS.intersection(words):
         return "file"
     nouns = [word for word in words if word not in IDENTIFIER_PARAMETERS]
     if nouns:
         return "_".join(nouns)
-    if words[-1] == "key":
-        return "key"
-    return tool.subject or "key"
+    return tool.subject if tool.subject and words[-1] != "key" else "key"

@@ -10,19 +10,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, escape_regex
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
-from epochfence.mcp_proxy.json_paths import (
-    IN,
-    MATCH,
-    MISSING,
-    fill_template,
-    get_result_text,
-    iter_nodes,
-    join_path,
-    parse_result_json,
-)
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, join_path, parse_result_json
 from epochfence.mcp_proxy.transport.messages import ServerResponse, get_object
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
@@ -119,7 +111,7 @@ def is_listed_in(state: ServerState, arguments: dict[str, Any]) -> bool:
 
 
 def collect_scalars(value: Any) -> list[Any]:
-    return [part for part in iter_nodes(value) if not isinstance(part, dict | list)]
+    return [part for part in json_paths.iter_nodes(value) if not isinstance(part, dict | list)]
 
 
 def is_preexisting_id(value: Any, argument_values: list[Any], before: ServerState, after: ServerState) -> bool:
@@ -182,9 +174,7 @@ def _build_sentence_pattern(text: str, arguments: dict[str, Any]) -> str:
 
 def _blank_out_number(word: re.Match[str]) -> str:
     """A word with a digit, such as `R16`, is a count, id or position that varies between calls."""
-    if any(char.isdigit() for char in word[0]):
-        return _ANY_WORD
-    return word[0]
+    return _ANY_WORD if any(char.isdigit() for char in word[0]) else word[0]
 
 
 def find_extraction_template(value: Any, result: dict[str, Any], arguments: dict[str, Any]) -> Any:
@@ -198,8 +188,9 @@ def find_extraction_template(value: Any, result: dict[str, Any], arguments: dict
     templates += _iter_object_paths(parse_result_json(result), "$.before.json")
     if isinstance(value, str) and value in text:
         prefix, _, suffix = text.rpartition(value)
-        pattern = rf"\A{build_message_pattern(prefix, arguments).replace('.*', '.*?')}([\s\S]*){build_message_pattern(suffix, arguments)}\Z"
-        templates.append({IN: "$.before.text", MATCH: pattern})
+        lazy_prefix = build_message_pattern(prefix, arguments).replace(".*", ".*?")
+        pattern = rf"\A{lazy_prefix}([\s\S]*){build_message_pattern(suffix, arguments)}\Z"
+        templates.append({json_paths.IN: "$.before.text", json_paths.MATCH: pattern})
     return next((template for template in templates if fill_template(template, {"before": result}) == value), None)
 
 
@@ -207,5 +198,6 @@ def _iter_object_paths(value: Any, path: str) -> Iterator[str]:
     """Yield `path` and the paths of all nested fields, without descending into lists."""
     yield path
     if isinstance(value, dict):
-        for name in filter(lambda name: name and "'" not in name, value):
-            yield from _iter_object_paths(value[name], join_path(path, name))
+        for name, child in value.items():
+            if name and "'" not in name:  # other names cannot be written in a path
+                yield from _iter_object_paths(child, join_path(path, name))

@@ -22,8 +22,8 @@ from epochfence.mcp_proxy.transport.tool_hints import (
     Schema,
     as_object,
     get_properties,
-    split_singular_words,
 )
+from epochfence.text.names import split_singular_words
 
 _REMOVE_VERBS: Final = frozenset(["del", "delete", "remove", "unset"])
 _OPPOSITE_VERBS: Final = {
@@ -95,16 +95,36 @@ class UndoGuess(NamedTuple):
 
     def as_table(self) -> dict[str, Any]:
         """Return the guess as config keys. `mcp probe` adds those that can only be learned from real calls."""
-        reading = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
+        before = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
         if self.uses_result:
             return undo
         if self.before is None:
             return undo | {"needs_answer": ""}
         if not uses_root(self.arguments, "before"):
-            return reading | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
-        new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
-        return reading | undo | new
+            return before | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
+        undo_new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
+        return before | undo | undo_new
+
+
+class ResultField(NamedTuple):
+    path: str
+    name: str
+    parent_name: str
+    is_list: bool
+    item_fields: tuple[str, ...] = ()
+
+
+class _Candidate(NamedTuple):
+    """A possible source for an undo parameter. The highest score wins."""
+
+    score: int
+    template: Any
+
+
+_SAME_NAME_SCORE: Final = 3
+_SIMILAR_NAME_SCORE: Final = 2
+_RESHAPED_SCORE: Final = 1
 
 
 def guess_undo(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
@@ -125,21 +145,20 @@ def find_expiry_name(tools: Mapping[str, ListedTool]) -> str | None:
 
 def _guess_opposite_tool(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
     """Find a tool with the opposite verb and the same subject, preferring one whose arguments can be derived."""
-    incomplete_guess = None
-    for verb in tool.name_words:
-        for opposite in _OPPOSITE_VERBS.get(verb, "").split():
-            for other in tools.values():
-                if (
-                    opposite in other.name_words
-                    and other.name != tool.name
-                    and _has_same_subject(tool, verb, other, opposite)
-                ):
-                    arguments = _build_undo_template(other, tool)
-                    if arguments is not None:
-                        return _add_existence_check(UndoGuess(other.name, arguments), tool, tools)
-                    if not get_properties(tool.output_schema or {}) and not tool.observed.calls:
-                        incomplete_guess = incomplete_guess or UndoGuess(other.name, None)
-    return incomplete_guess
+    opposite_tools = [
+        other
+        for verb in tool.name_words
+        for opposite in _OPPOSITE_VERBS.get(verb, "").split()
+        for other in tools.values()
+        if opposite in other.name_words and other.name != tool.name and _has_same_subject(tool, verb, other, opposite)
+    ]
+    for other in opposite_tools:
+        if (arguments := _build_undo_template(other, tool)) is not None:
+            return _add_existence_check(UndoGuess(other.name, arguments), tool, tools)
+    if not opposite_tools or get_properties(tool.output_schema or {}) or tool.observed.calls:
+        return None
+    # The result's shape is unknown, so it may still contain the missing values.
+    return UndoGuess(opposite_tools[0].name, arguments=None)
 
 
 def _add_existence_check(guess: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
@@ -156,11 +175,8 @@ def _find_reader(parameters: set[str], subject_words: set[str], tools: Mapping[s
 
     Prefer names that contain "text", then the shortest name.
     """
-    readers = [
-        tool
-        for tool in tools.values()
-        if tool.is_safe_to_call and _accepts(tool, parameters) and subject_words <= set(tool.name_words)
-    ]
+    candidates = [tool for tool in tools.values() if tool.is_safe_to_call and _accepts(tool, parameters)]
+    readers = [tool for tool in candidates if subject_words <= set(tool.name_words)]
     if parameters and readers:
         return min(readers, key=lambda tool: ("text" not in tool.name_words, len(tool.name_words)))
     return None
@@ -194,11 +210,8 @@ def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, A
     for name in undo_tool.required:
         value = _find_in_result(name, undo_tool.parameters[name], tool)
         if value is None or _is_echoed_argument(name, value, tool):
-            value = (
-                _get_argument_path(name, tool)
-                or _find_echoed_argument(value, tool)
-                or _find_new_name_argument(name, tool)
-            )
+            argument_path = _get_argument_path(name, tool) or _find_echoed_argument(value, tool)
+            value = argument_path or _find_new_name_argument(name, tool)
         if value is None:
             return None
         template[name] = value
@@ -210,17 +223,15 @@ def _is_echoed_argument(name: str, value: Any, tool: ListedTool) -> bool:
 
     An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
     """
-    return _find_echoed_argument(value, tool) is not None or (
-        name in tool.parameters and tool.parameters[name].get("type") != "array"
-    )
+    is_non_list_argument = name in tool.parameters and tool.parameters[name].get("type") != "array"
+    return _find_echoed_argument(value, tool) is not None or is_non_list_argument
 
 
 def _find_echoed_argument(value: Any, tool: ListedTool) -> Any:
     """Return the path of the argument that has the same name as the result field at path `value`, or None."""
     if isinstance(value, list):
-        if argument := _find_echoed_argument(value[0], tool):
-            return [argument]
-        return None
+        argument = _find_echoed_argument(value[0], tool)
+        return [argument] if argument else None
     if not isinstance(value, str) or "[*]" in value:
         return None
     name = parse_path(value)[-1]
@@ -232,14 +243,11 @@ def _find_new_name_argument(name: str, tool: ListedTool) -> str | None:
 
     For example, the `sheet` of `delete_sheet` is the `name` or `new_name` of `create_sheet`.
     """
-    name_parameters = [
-        parameter for parameter in tool.required if split_singular_words(parameter) in (["name"], ["new", "name"])
-    ]
-    return (
-        join_path("$.arguments", name_parameters[0])
-        if name_parameters and set(split_singular_words(name)) - {"name"} <= set(tool.name_words)
-        else None
-    )
+    refers_to_subject = set(split_singular_words(name)) - {"name"} <= set(tool.name_words)
+    for parameter in tool.required:
+        if refers_to_subject and split_singular_words(parameter) in (["name"], ["new", "name"]):
+            return join_path("$.arguments", parameter)
+    return None
 
 
 def _get_argument_path(name: str, tool: ListedTool) -> str | None:
@@ -251,10 +259,9 @@ def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
 
     The field with the closest name wins. Ties go to the least nested field.
     """
-    schema_fields = list(_iter_schema_fields(tool.output_schema or {}, "$.result.structuredContent"))
-    fields = [
-        field for field in schema_fields + _list_observed_fields(tool) if not _is_unrelated_field(field, name, tool)
-    ]
+    fields = list(_iter_schema_fields(tool.output_schema or {}, "$.result.structuredContent"))
+    fields += _iter_observed_fields(tool)
+    fields = [field for field in fields if not _is_unrelated_field(field, name, tool)]
     fields.sort(key=lambda field: len(parse_path(field.path)))
     expects_list = schema.get("type") == "array"
     parameter_words = set(split_singular_words(name))
@@ -274,59 +281,31 @@ def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
             candidates.append(_Candidate(_SIMILAR_NAME_SCORE, field.path))
         elif field.is_list and (template := _build_each_template(as_object(schema.get("items")), field)) is not None:
             candidates.append(_Candidate(_RESHAPED_SCORE, template))
-    if not candidates:
-        return None
-    return max(candidates, key=lambda candidate: candidate.score).template
+    return max(candidates, key=lambda candidate: candidate.score).template if candidates else None
 
 
-class _Candidate(NamedTuple):
-    """A possible source for an undo parameter. The highest score wins."""
-
-    score: int
-    template: Any
-
-
-_SAME_NAME_SCORE: Final = 3
-_SIMILAR_NAME_SCORE: Final = 2
-_RESHAPED_SCORE: Final = 1
-
-
-def _is_unrelated_field(field: "ResultField", parameter: str, tool: ListedTool) -> bool:
+def _is_unrelated_field(field: ResultField, parameter: str, tool: ListedTool) -> bool:
     """Whether the field belongs to a different object, such as `author.id` in the result of `create_comment`."""
     parent_words = set(split_singular_words(field.parent_name)) - _ENVELOPE_NAMES
     return bool(parent_words) and parent_words.isdisjoint([*tool.name_words, *split_singular_words(parameter)])
 
 
-def _build_each_template(item_schema: Schema, list_field: "ResultField") -> dict[str, Any] | None:
+def _build_each_template(item_schema: Schema, list_field: ResultField) -> dict[str, Any] | None:
     """Build an `$each` template that renames the fields of a list's items to match `item_schema`.
 
     Return None if a field is missing, or if no renaming is needed.
     """
-    fields = get_properties(item_schema)
     template: dict[str, str] = {}
-    for name in fields:
-        similar = [
-            field_name
-            for field_name in list_field.item_fields
-            if set(split_singular_words(name)) <= set(split_singular_words(field_name))
-        ]
+    for name in get_properties(item_schema):
+        words = set(split_singular_words(name))
+        similar = [field for field in list_field.item_fields if words <= set(split_singular_words(field))]
         if not similar:
             return None
         template[name] = join_path("$.item", min(similar, key=len))
     if not template:
         return None
-    is_unchanged = all(value == join_path("$.item", name) for name, value in template.items()) and set(
-        list_field.item_fields
-    ) == set(template)
+    is_unchanged = template == {name: join_path("$.item", name) for name in list_field.item_fields}
     return None if is_unchanged else {"$each": list_field.path, "$make": template}
-
-
-class ResultField(NamedTuple):
-    path: str
-    name: str
-    parent_name: str
-    is_list: bool
-    item_fields: tuple[str, ...] = ()
 
 
 def _iter_schema_fields(schema: Schema, path: str, parent_name: str = "") -> Iterator[ResultField]:
@@ -334,28 +313,21 @@ def _iter_schema_fields(schema: Schema, path: str, parent_name: str = "") -> Ite
         field_path = join_path(path, name)
         if value.get("type") == "array":
             items = as_object(value.get("items"))
-            yield ResultField(field_path, name, parent_name, True, tuple(get_properties(items)))
+            yield ResultField(field_path, name, parent_name, is_list=True, item_fields=tuple(get_properties(items)))
             yield from _iter_schema_fields(items, f"{field_path}[*]", name)
         else:
-            yield ResultField(field_path, name, parent_name, False)
+            yield ResultField(field_path, name, parent_name, is_list=False)
             yield from _iter_schema_fields(value, field_path, name)
 
 
-def _list_observed_fields(tool: ListedTool) -> list[ResultField]:
-    """Return the result fields recorded by `serve --observe`."""
-    return [
-        ResultField(path, *_split_name_and_parent(path), False)
-        for path in tool.observed.answers
-        if path.startswith("$.result.")
-    ]
-
-
-def _split_name_and_parent(path: str) -> tuple[str, str]:
-    """Return ("id", "issue") for `$.result.json.issue.id`. The parent of a top-level field is ""."""
-    names = re.findall(r"[\w-]+", path.replace("[*]", ""))
-    if len(names) > 3:  # the first two are `result`, and `json` or `structuredContent`
-        return names[-1], names[-2]
-    return names[-1], ""
+def _iter_observed_fields(tool: ListedTool) -> Iterator[ResultField]:
+    """Yield the result fields recorded by `serve --observe`."""
+    for path in tool.observed.answers:
+        if path.startswith("$.result."):
+            names = re.findall(r"[\w-]+", path.replace("[*]", ""))
+            # The parent in `$.result.json.issue.id` is "issue". `$.result.json.id` has none.
+            parent_name = names[-2] if len(names) > 3 else ""
+            yield ResultField(path, names[-1], parent_name, is_list=False)
 
 
 # ---- undo with the same tool -----------------------------------------------------------------------------------------
@@ -381,9 +353,8 @@ def _guess_move_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     for name in (*IDENTIFIER_PARAMETERS, pair[0]):
         reader = _find_reader(set(tool.required) - set(pair) | {name}, set(), tools)
         if reader is not None and name not in other_arguments:
-            return guess._replace(
-                before=reader.name, before_arguments=_forward_arguments(tool, reader) | {name: destination}
-            )
+            before_arguments = _forward_arguments(tool, reader) | {name: destination}
+            return guess._replace(before=reader.name, before_arguments=before_arguments)
     return guess
 
 
@@ -392,11 +363,8 @@ def _guess_write_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> Undo
     content_parameters = [name for name in tool.required if name in CONTENT_PARAMETERS]
     id_parameters = set(tool.required) - CONTENT_PARAMETERS
     subject_words = set(tool.name_words) - _REPLACE_VERBS
-    reader = (
-        _find_reader(id_parameters, subject_words, tools)
-        if len(content_parameters) == 1 and _REPLACE_VERBS.intersection(tool.name_words)
-        else None
-    )
+    is_overwrite = len(content_parameters) == 1 and _REPLACE_VERBS.intersection(tool.name_words)
+    reader = _find_reader(id_parameters, subject_words, tools) if is_overwrite else None
     if reader is None:
         return None
     removers = [
@@ -406,10 +374,7 @@ def _guess_write_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> Undo
         and set(other.name_words) - _REMOVE_VERBS == subject_words
         and _accepts(other, id_parameters)
     ]
-    remove = None
-    if removers:
-        remove = (removers[0].name, _forward_arguments(tool, removers[0]))
+    remove = (removers[0].name, _forward_arguments(tool, removers[0])) if removers else None
     id_arguments = _forward_arguments(tool, reader)
-    return UndoGuess(
-        tool.name, {**id_arguments, content_parameters[0]: "$.before.text"}, reader.name, id_arguments, remove
-    )
+    arguments = id_arguments | {content_parameters[0]: "$.before.text"}
+    return UndoGuess(tool.name, arguments, before=reader.name, before_arguments=id_arguments, remove=remove)

@@ -19,29 +19,13 @@ from epochfence.mcp_proxy.authoring import server_state
 from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_unrestored_option, is_write_back
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
-from epochfence.mcp_proxy.authoring.server_state import (
-    ServerState,
-    call_tool,
-    describe_difference,
-    get_response_text,
-    read_state,
-)
+from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, randomize_identifier
+from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
+from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
-from epochfence.mcp_proxy.fence.undo_plan import (
-    CallValues,
-    NeedsPersonError,
-    ToolRequest,
-    build_undo_request,
-    fetch_pre_call_values,
-    get_undo_error,
-    looks_like_not_found,
-    parse_before_response,
-    select_undo,
-    was_absent,
-)
+from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error, was_absent
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import Session
@@ -69,7 +53,8 @@ class WrongUndoError(EpochfenceError):
 
 
 def format_not_restored(state_diff: str) -> str:
-    return f"the undo has NOT RESTORED the state: {state_diff}. Restore it yourself, or use --ignore if this does not matter"
+    advice = "Restore it yourself, or use --ignore if this does not matter"
+    return f"the undo has NOT RESTORED the state: {state_diff}. {advice}"
 
 
 class RefusedCallError(EpochfenceError):
@@ -100,9 +85,7 @@ class UndoTrial:
         self._session = session
         self._tool_name = tool_name
         self._tools = tools
-        self._candidate_readers = {
-            reader_name: tool for reader_name, tool in tools.items() if reader_name not in ignored_tools
-        }
+        self._candidate_readers = {name: tool for name, tool in tools.items() if name not in ignored_tools}
         self._extra_reads = extra_reads
         self._report_step = report_step
         self.slowest_read_s = 0.0
@@ -113,6 +96,7 @@ class UndoTrial:
         self.is_effect_observed = False
         """Unless a read has shown the effect, the trial proves nothing."""
         self._was_written_back = False
+        self._manual_undo_advice = f"Undo this call of {tool_name} yourself"
 
     @property
     def config(self) -> ToolConfig:
@@ -121,11 +105,8 @@ class UndoTrial:
 
     def build_state_reads(self, arguments: Arguments) -> list[ToolRequest]:
         before = self._build_before_request(arguments)
-        return [
-            *self._extra_reads,
-            *filter(None, [before]),
-            *server_state.build_state_reads(arguments, self._candidate_readers),
-        ]
+        explicit_reads = self._extra_reads if before is None else [*self._extra_reads, before]
+        return explicit_reads + server_state.build_state_reads(arguments, self._candidate_readers)
 
     def _build_before_request(self, arguments: Arguments) -> ToolRequest | None:
         table = self.learned_keys | self._configured_keys
@@ -147,15 +128,20 @@ class UndoTrial:
         if self.config.undo_new and not was_absent(self.config, values):
             await self._test_new_object(arguments)
         await self._run_scenarios(arguments, make_call)
-        # Keep only as much of a guess as was actually tested.
-        if self.guess is not None and uses_root(self.guess.arguments, "before") and not self._was_written_back:
+        if self.guess is not None:
+            self._restrict_to_tested_cases(self.guess, arguments)
+
+    def _restrict_to_tested_cases(self, guess: UndoGuess, arguments: Arguments) -> None:
+        if uses_root(guess.arguments, "before") and not self._was_written_back:
             self._drop_learned_keys("undo", "undo_arguments")
-        if self.guess is not None and "undo" in self.learned_keys:
+        if "undo" in self.learned_keys:
             self._learn_undo_covers(arguments)
-        if self.guess is not None and (
-            conditions := _build_undo_only_if(self._tools[self._tool_name], arguments, self.config)
-        ):
+        if conditions := _build_undo_only_if(self._tools[self._tool_name], arguments, self.config):
             self.learned_keys["undo_only_if"] = conditions
+
+    def _find_undo_paths(self, root: str) -> list[str]:
+        """Return the JSON paths in `undo_arguments` that start with `$.<root>`."""
+        return [path for path in iter_paths(self.config.undo_arguments) if uses_root(path, root)]
 
     def _drop_lossy_write_back(self, guess: UndoGuess) -> None:
         """Discard a write-back that would lose state, such as an expiry. Raises UsageError if no undo remains."""
@@ -173,9 +159,7 @@ class UndoTrial:
     def _learn_undo_covers(self, arguments: Arguments) -> None:
         """Restrict the undo to calls whose arguments were all tested or are forwarded to it."""
         covered = {name for name, value in arguments.items() if value is not None and value is not False}
-        covered |= {
-            parse_path(path)[1] for path in iter_paths(self.config.undo_arguments) if uses_root(path, "arguments")
-        }
+        covered |= {parse_path(path)[1] for path in self._find_undo_paths("arguments")}
         parameters = self._tools[self._tool_name].parameters
         if not covered.issuperset(parameters):
             self.learned_keys["undo_covers"] = [name for name in parameters if name in covered]
@@ -206,20 +190,19 @@ class UndoTrial:
 
         Errors have many causes, so one is accepted only if its text resembles a not-found message.
         """
-        fake_arguments = randomize_identifier(read_request.arguments, [name])
+        fake_arguments = not_found_patterns.randomize_identifier(read_request.arguments, [name])
         if fake_arguments is None:
             return None
         response = await call_tool(self._session, ToolRequest(read_request.tool, fake_arguments))
-        text = get_response_text(response)
+        text = server_state.get_response_text(response)
         if get_error_text(response) is not None:
             # The next sentence often lists the existing objects, and so varies.
             text = text.partition(". ")[0]
         is_error = get_error_text(response) is not None or text.lower().startswith("error")
         if not text.strip() or (is_error and not looks_like_not_found(text)):
             return None
-        return _NotFoundFormat(
-            build_message_pattern(text, fake_arguments, any_number=False), [parse_before_response(response)]
-        )
+        pattern = build_message_pattern(text, fake_arguments, any_number=False)
+        return _NotFoundFormat(pattern, [undo_plan.parse_before_response(response)])
 
     async def _validate_not_found_handling(self, arguments: Arguments) -> None:
         """Raise WrongUndoError if the undo would write the server's "not found" back as the old value.
@@ -242,7 +225,7 @@ class UndoTrial:
 
     def _can_undo(self, values: CallValues) -> bool:
         with suppress(NeedsPersonError):
-            return build_undo_request(self.config, values) is not None
+            return undo_plan.build_undo_request(self.config, values) is not None
         return False
 
     async def _learn_before_absent(self, guess: UndoGuess, arguments: Arguments) -> None:
@@ -255,9 +238,7 @@ class UndoTrial:
         elif uses_root(guess.arguments, "before"):
             self._drop_learned_keys("undo_new", "undo_new_arguments")
         elif guess.tool == self._tool_name:
-            raise UsageError(
-                f"no tool shows whether {self._tool_name} overwrites something, so the probe proves nothing"
-            )
+            raise UsageError(f"no tool shows whether {guess.tool} overwrites something, so the probe proves nothing")
         else:
             self.learned_keys = guess._replace(before=None).as_table()
 
@@ -270,16 +251,13 @@ class UndoTrial:
         advice = "so the probe could not undo this call. It changed nothing"
         values = await self._fetch_pre_call_values(arguments)
         try:
-            _, template = select_undo(table, values)
+            _, template = undo_plan.select_undo(table, values)
         except NeedsPersonError as error:
             suggestion = "one that exists" if table.undo else "one that does not exist"
             raise UsageError(f"{error}, {advice}. Name another thing: {suggestion}") from None
         for path in iter_paths(template):
-            if (
-                parse_path(path)[0] not in ("result", "item")
-                and not is_optional(path)
-                and fill_template(path, values) is MISSING
-            ):
+            is_known_before_call = parse_path(path)[0] not in ("result", "item")
+            if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
                 raise UsageError(f"{path} has no value, {advice}")
         for key, name in find_dropped_options(self._tools[self._tool_name], table, self._tools):
             if name in arguments:
@@ -288,27 +266,21 @@ class UndoTrial:
 
     async def _fetch_pre_call_values(self, arguments: Arguments) -> CallValues:
         started_s = time.monotonic()
-        values = await fetch_pre_call_values(self._session, self.config, arguments)
+        values = await undo_plan.fetch_pre_call_values(self._session, self.config, arguments)
         self.slowest_read_s = max(self.slowest_read_s, time.monotonic() - started_s)
         return values
 
     def _require_only_new_objects(self, values: CallValues, before: ServerState, after: ServerState) -> None:
         """Raise WrongUndoError if an undo built from the result would remove a pre-existing object."""
-        paths = [path for path in iter_paths(self.config.undo_arguments) if uses_root(path, "result")]
-        if not paths or not self._can_undo(values):
+        if not self._find_undo_paths("result") or not self._can_undo(values):
             return
         request = self._build_undo_request(values)
-        result_values = [
-            request.arguments[name]
-            for name, template in self.config.undo_arguments.items()
-            if uses_root(template, "result")
-        ]
+        templates = self.config.undo_arguments
+        result_values = [request.arguments[name] for name in templates if uses_root(templates[name], "result")]
         argument_values = server_state.collect_scalars(values["arguments"])
         for value in server_state.collect_scalars(result_values):
             if server_state.is_preexisting_id(value, argument_values, before, after):
-                advice = (
-                    "The call changed nothing" if after == before else f"Undo this call of {self._tool_name} yourself"
-                )
+                advice = "The call changed nothing" if after == before else self._manual_undo_advice
                 raise WrongUndoError(
                     f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
                     f"It was not sent. {advice}"
@@ -321,14 +293,10 @@ class UndoTrial:
                 f"no tool is known that reads what {self._tool_name} changes, so the probe has proved nothing. "
                 "It changed nothing. Name such a tool with --read"
             )
-        undo_arguments: Any = (
-            fill_template(self.config.undo_arguments, values) if self._undo_uses_only_arguments else MISSING
-        )
-        if (
-            undo_arguments is not MISSING
-            and self._tools[self._tool_name].has_create_verb
-            and server_state.is_listed_in(state, undo_arguments)
-        ):
+        if not self._undo_uses_only_arguments or not self._tools[self._tool_name].has_create_verb:
+            return
+        undo_arguments = fill_template(self.config.undo_arguments, values)
+        if undo_arguments is not MISSING and server_state.is_listed_in(state, undo_arguments):
             raise UsageError(f"this thing seems to exist, and {self.config.undo} would remove it. Name a new one")
 
     @property
@@ -343,10 +311,9 @@ class UndoTrial:
 
     async def _test_new_object(self, arguments: Arguments) -> None:
         """Test with a random name first, so that a wrong undo cannot damage the user's existing object."""
-        id_parameters = [
-            parse_path(path)[1] for path in iter_paths(self.config.before_arguments) if parse_path(path)[1:]
-        ]
-        new_arguments = randomize_identifier(arguments, id_parameters)
+        paths = map(parse_path, iter_paths(self.config.before_arguments))
+        id_parameters = [segments[1] for segments in paths if len(segments) > 1]
+        new_arguments = not_found_patterns.randomize_identifier(arguments, id_parameters)
         with suppress(RefusedCallError, UsageError):
             if new_arguments is not None:
                 self._report_step("tries a thing that does not exist")
@@ -371,26 +338,22 @@ class UndoTrial:
         values["result"] = response.result
         self._require_only_new_objects(values, state_before, state_after)
         if "needs_answer" in self.learned_keys:
-            self.learned_keys["needs_answer"] = server_state.build_success_pattern(
-                get_response_text(response), arguments
-            )
-        if (
-            state_after == state_before
-            and self._undo_uses_only_arguments
-            and server_state.is_listed_in(state_before, self._build_undo_request(values).arguments)
-        ):
-            raise EpochfenceError(
-                f"{self._tool_name} changed nothing that a tool reads, so it is not undone. Nothing is proved"
-            )
-        self.is_effect_observed = self.is_effect_observed or state_after != state_before
+            text = server_state.get_response_text(response)
+            self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
+        has_changed = state_after != state_before
+        may_have_existed = not has_changed and self._undo_uses_only_arguments
+        if may_have_existed and server_state.is_listed_in(state_before, self._build_undo_request(values).arguments):
+            reason = f"{self._tool_name} changed nothing that a tool reads"
+            raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
+        self.is_effect_observed = self.is_effect_observed or has_changed
         try:
             await self._verify_old_value_template(arguments, values)
-            if state_after != state_before:
+            if has_changed:
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
                     await self._test_existing_object(arguments, values, reads, state_after)
         finally:
             # Skip the cleanup only if the effect was visible and another undo has already removed it.
-            if state_after == state_before or await read_state(self._session, reads) != state_before:
+            if not has_changed or await read_state(self._session, reads) != state_before:
                 await self._clean_up(values, reads, state_before)
 
     async def _test_existing_object(
@@ -405,9 +368,7 @@ class UndoTrial:
         # For an identical call, a server may return the existing object, which the undo would then delete.
         if varied_arguments != arguments:
             await self._call_and_undo(arguments, reads, expected_state)
-        result_values = [
-            fill_template(path, values) for path in iter_paths(self.config.undo_arguments) if uses_root(path, "result")
-        ]
+        result_values = [fill_template(path, values) for path in self._find_undo_paths("result")]
         if not any(isinstance(value, list) for value in result_values):
             return
         self._report_step("tries another item, because the list in the answer may also have the old ones")
@@ -415,9 +376,8 @@ class UndoTrial:
         for variant in list(_iter_string_variants(arguments))[-_MAX_LIST_VARIANTS:]:
             successes += await self._call_and_undo(variant, reads, expected_state)
         if not successes:
-            raise EpochfenceError(
-                f"{self._tool_name} takes no other item, so the probe has proved nothing about its list"
-            )
+            reason = f"{self._tool_name} takes no other item"
+            raise EpochfenceError(f"{reason}, so the probe has proved nothing about its list")
 
     async def _call_and_undo(self, arguments: Arguments, reads: list[ToolRequest], expected_state: ServerState) -> bool:
         """Return whether the call succeeded and was undone. Raises WrongUndoError if the state is not restored."""
@@ -434,9 +394,9 @@ class UndoTrial:
             except NeedsPersonError as error:
                 self._report_step(f"a person would be asked: {error}")
                 return False
-        if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
+        if (diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(
-                f"the undo is WRONG for a thing that existed before the call: {state_diff}. See also --ignore"
+                f"the undo is WRONG for a thing that existed before the call: {diff}. See also --ignore"
             )
         return get_error_text(response) is None
 
@@ -449,7 +409,7 @@ class UndoTrial:
         try:
             await self._undo(values)
         except NeedsPersonError as error:
-            raise WrongUndoError(f"{error}. Undo this call of {self._tool_name} yourself") from None
+            raise WrongUndoError(f"{error}. {self._manual_undo_advice}") from None
         if self.guess is not None and self.config.undo_new and was_absent(self.config, values):
             # The fence undoes a call without a result twice, so it must recognize the second undo's error.
             second_undo = self._build_undo_request(values)
@@ -461,14 +421,14 @@ class UndoTrial:
 
     def _build_undo_request(self, values: CallValues) -> ToolRequest:
         """Return the undo request, or an empty placeholder if the call created nothing."""
-        return build_undo_request(self.config, values) or ToolRequest("", {})
+        return undo_plan.build_undo_request(self.config, values) or ToolRequest("", {})
 
     async def _undo(self, values: CallValues) -> None:
         """Send the undo, if one is needed. Raises NeedsPersonError or WrongUndoError."""
-        request = build_undo_request(self.config, values)
+        request = undo_plan.build_undo_request(self.config, values)
         if request is not None:
             if (failure := get_undo_error(self.config, await call_tool(self._session, request))) is not None:
-                raise WrongUndoError(f"{request.tool} failed: {failure}. Undo this call of {self._tool_name} yourself")
+                raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
             self._was_written_back = self._was_written_back or not was_absent(self.config, values)
 
     async def _verify_old_value_template(self, arguments: Arguments, values: CallValues) -> None:
@@ -481,18 +441,13 @@ class UndoTrial:
         template = dict(self.config.undo_arguments)
         if read_request is None or self.config.undo != self._tool_name:
             return
-        current_values = parse_before_response(await call_tool(self._session, read_request))
-        content_parameters = [
-            name
-            for name in template
-            if name in CONTENT_PARAMETERS and name in arguments and uses_root(template[name], "before")
-        ]
-        for name in (
-            name for name in content_parameters if fill_template(template[name], current_values) != arguments[name]
-        ):
-            source = server_state.find_extraction_template(
-                arguments[name], current_values.get("before", {}), read_request.arguments
-            )
+        current_values = undo_plan.parse_before_response(await call_tool(self._session, read_request))
+        read_result = current_values.get("before", {})
+        for name in template:
+            is_written_back = name in CONTENT_PARAMETERS and name in arguments and uses_root(template[name], "before")
+            if not is_written_back or fill_template(template[name], current_values) == arguments[name]:
+                continue
+            source = server_state.find_extraction_template(arguments[name], read_result, read_request.arguments)
             if source is not None and self.guess is not None:
                 self.learned_keys["undo_arguments"] = template | {name: source}
             elif source is not None:
@@ -506,12 +461,11 @@ class UndoTrial:
 
 def _vary_content(arguments: Arguments) -> Arguments:
     """Extend non-JSON content arguments with characters that some servers escape in their responses."""
-    return {
-        name: f'{value}\n"é" \\ 2'
-        if name in CONTENT_PARAMETERS and isinstance(value, str) and value[:1] not in "{["
-        else value
-        for name, value in arguments.items()
-    }
+    varied = dict(arguments)
+    for name, value in arguments.items():
+        if name in CONTENT_PARAMETERS and isinstance(value, str) and value[:1] not in "{[":
+            varied[name] = f'{value}\n"é" \\ 2'
+    return varied
 
 
 def _iter_string_variants(value: Any) -> Iterator[Any]:

@@ -67,9 +67,8 @@ class AccountKey(Key):
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
 
     def _find_differing_parameters(self, call: ToolCall) -> list[str]:
-        return find_differing_arguments(
-            self._body["arguments"], self._read_body(call.arguments).get("arguments", {}), self._schema
-        )
+        previous = self._read_body(call.arguments).get("arguments", {})
+        return find_differing_arguments(self._body["arguments"], previous, self._schema)
 
     def _build_call_id(self, account: str, run_number: int) -> str:
         return call_ids.for_business_key(self._tool, self._key, str(run_number), *([account] if account else []))
@@ -92,7 +91,7 @@ class AccountKey(Key):
     async def _use_legacy_ids_if_needed(self, call_log: CallLog) -> None:
         """Switch to call ids without an account if a 0.2.0 call with this key may still be in effect."""
         state = await find_run_with_effect(call_log, partial(self._build_call_id, "")) if self._account_name else None
-        if state is not None and "account" not in parse_json_object(await _fetch_arguments(call_log, state)):
+        if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
             self._account_name = ""
             self.first_id = self.run_id(0)
 
@@ -102,9 +101,8 @@ class AccountKey(Key):
         head = await ledger.append(self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
-        entries = [
-            record.entry for record in await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
-        ]
+        records = await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
+        entries = [record.entry for record in records]
         if self._ledger_entry in entries:
             # Already registered, so only extend the ledger's retention.
             await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)
@@ -125,9 +123,8 @@ class AccountKey(Key):
             other_entry.stable_name == self._ledger_entry.stable_name
             or other_entry.account_setting != self._ledger_entry.account_setting
         )
-        has_same_arguments = (
-            self._read_body(await _fetch_arguments(call_log, state)).get("arguments") == self._body["arguments"]
-        )
+        other_body = self._read_body(await _fetch_body(call_log, state))
+        has_same_arguments = other_body.get("arguments") == self._body["arguments"]
         if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry.account):
             raise PerhapsRepeatedError("a client with another token has made the same call")
         if may_be_same_account or has_same_arguments:
@@ -139,9 +136,8 @@ class AccountKey(Key):
     async def require_same_environment(self, call_log: CallLog, state: CallState) -> None:
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
-        call_environment = parse_json_object(await _fetch_arguments(call_log, state)).get(
-            "environment", account.environment
-        )
+        body = parse_json_object(await _fetch_body(call_log, state))
+        call_environment = body.get("environment", account.environment)
         if self._ledger_entry.account_setting is None and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
@@ -155,12 +151,11 @@ def find_differing_arguments(current: CallValues, previous: CallValues, schema: 
     defaults = {name: parameter.get("default") for name, parameter in parameters.items()}
     added = {name for name in parameters if name in (schema.get("required") or ()) and name not in previous}
     removed = previous.keys() - current.keys() - parameters.keys() if parameters else set()
-    return [
-        name for name in find_differing_keys(defaults | current, defaults | previous) if name not in added | removed
-    ]
+    differing = find_differing_keys(defaults | current, defaults | previous)
+    return [name for name in differing if name not in added | removed]
 
 
-async def _fetch_arguments(call_log: CallLog, state: CallState) -> bytes | None:
+async def _fetch_body(call_log: CallLog, state: CallState) -> bytes | None:
     if isinstance(state, Cancelled):
         return None
     return (await call_log.fetch_tool_call(state.call_id, state.incarnation)).arguments

@@ -53,6 +53,8 @@ _SECRET_NAME = re.compile(
 )
 _URL_PASSWORD = re.compile(r"(://[^:/@]*):[^/]*@")
 _USER_KEY = "=user"
+_FORMAT_MARKER = {"=format": "5"}
+"""Keeps environment digests distinct from those of releases up to 0.4.0, which covered fewer variables."""
 _DIGEST_BYTES = 8
 
 
@@ -60,32 +62,35 @@ def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
     """Compute a client's account digests. Takes about 100 ms until cached. Raises ServerNotStartedError."""
     variables = {**resolve_environment(server, handshake), "PWD": handshake.directory}
     user = {_USER_KEY: handshake.user} if handshake.user else {}
-
-    def hash_with_user(values: dict[str, str]) -> str:
-        return _hash_values(server.name, _replace_jwts_with_users(values) | user)
-
-    if server.account is not None:
+    if server.account is not None:  # the config lists the identifying variables
         identifying = {name: variables[name] for name in server.account if name in variables}
         stable_name = _hash_values(server.name, _replace_jwts_with_users(identifying) | _strip_secrets(user))
-        return Account(hash_with_user(identifying), hash_with_user(identifying), stable_name)
-    if server.command is None:
+    elif server.command is None:  # an HTTP server
         identifying = {name.lower(): value for name, value in resolve_headers(server, handshake).items()}
         stable_name = _hash_values(server.name, _strip_secrets(identifying | user))
-        return Account(hash_with_user(identifying), hash_with_user(identifying), stable_name)
-    non_volatile = {
-        name: value for name, value in variables.items() if name == "PWD" or not _VOLATILE_VARIABLE.fullmatch(name)
-    }
+    else:
+        return _infer_from_variable_names(server.name, variables, user)
+    digest = _hash_with_user(server.name, identifying, user)
+    return Account(name=digest, environment=digest, stable_name=stable_name)
+
+
+def _infer_from_variable_names(server_name: str, variables: dict[str, str], user: dict[str, str]) -> Account:
+    volatile_names = {name for name in variables if name != "PWD" and _VOLATILE_VARIABLE.fullmatch(name)}
+    non_volatile = {name: value for name, value in variables.items() if name not in volatile_names}
     identifying = {name: value for name, value in non_volatile.items() if _IDENTIFYING_VARIABLE.search(name)}
     relevant = {name: value for name, value in variables.items() if not _PROCESS_VARIABLE.fullmatch(name)}
+    is_ambiguous = is_legacy_digest_ambiguous(volatile_names)
     return Account(
-        name=hash_with_user(identifying),
-        environment=hash_with_user(relevant | {"=format": "5"}),
-        stable_name=_hash_values(server.name, _strip_secrets(identifying)),
+        name=_hash_with_user(server_name, identifying, user),
+        environment=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
+        stable_name=_hash_values(server_name, _strip_secrets(identifying)),
         full_environment=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
-        legacy_environment=None
-        if is_legacy_digest_ambiguous(variables.keys() - non_volatile.keys())
-        else hash_with_user(non_volatile),
+        legacy_environment=None if is_ambiguous else _hash_with_user(server_name, non_volatile, user),
     )
+
+
+def _hash_with_user(server_name: str, values: dict[str, str], user: dict[str, str]) -> str:
+    return _hash_values(server_name, _replace_jwts_with_users(values) | user)
 
 
 def _replace_jwts_with_users(values: dict[str, str]) -> dict[str, str]:

@@ -23,7 +23,6 @@ from epochfence.wire.jsonl import canonical_json
 UNREFERENCED_RETENTION_S = 40 * 24 * 3600
 """Longer than a compensator retains its idempotency keys."""
 _MAX_STUB_VALUE_BYTES = 10_000
-_TOO_LARGE = b" " * (_MAX_STUB_VALUE_BYTES + 1)
 _DIGEST_KEY = "epochfence/whole"
 
 
@@ -78,10 +77,8 @@ class BodyStore:
         referenced_digests = {reference.path.stem for reference in references}
         with self._lock:
             for body_file in self._directory.iterdir():
-                if (
-                    body_file.stem not in referenced_digests
-                    and body_file.stat().st_mtime < time.time() - UNREFERENCED_RETENTION_S
-                ):
+                is_unreferenced = body_file.stem not in referenced_digests
+                if is_unreferenced and body_file.stat().st_mtime < time.time() - UNREFERENCED_RETENTION_S:
                     body_file.unlink()
         return sorted(references)
 
@@ -139,11 +136,12 @@ def _is_digest(value: object) -> bool:
 
 def _drop_large_values(body: dict[str, Any]) -> dict[str, Any]:
     pruned = {name: _drop_large_values(value) if isinstance(value, dict) else value for name, value in body.items()}
-    return {
-        name: value
-        for name, value in pruned.items()
-        if len(try_encode_canonical(value) or _TOO_LARGE) <= _MAX_STUB_VALUE_BYTES
-    }
+    return {name: value for name, value in pruned.items() if _fits_in_stub(value)}
+
+
+def _fits_in_stub(value: Any) -> bool:
+    encoded = try_encode_canonical(value)
+    return encoded is not None and len(encoded) <= _MAX_STUB_VALUE_BYTES
 
 
 def try_encode_canonical(value: Any) -> bytes | None:

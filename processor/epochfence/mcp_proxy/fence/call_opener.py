@@ -51,15 +51,12 @@ def find_key_problem(call: ProxiedCall) -> str | None:
 
 def _extract_key(call: ProxiedCall) -> object:
     """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
-    return (
-        None
-        if call.tool.key is None
-        else fill_template(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
-    )
+    values = {"arguments": call.arguments, "meta": call.meta}
+    return None if call.tool.key is None else fill_template(call.tool.key, values)
 
 
 class CallOpener:
-    """Opens calls on one log connection. `on_tool_finished` is invoked for each call that reached the server."""
+    """Opens calls on one log connection. `on_tool_done` is invoked for each call that reached the server."""
 
     def __init__(
         self,
@@ -67,13 +64,13 @@ class CallOpener:
         body_store: BodyStore,
         undoer: McpUndoer,
         daemon_name: str,
-        on_tool_finished: Callable[[ProxiedCall], None],
+        on_tool_done: Callable[[ProxiedCall], None],
     ) -> None:
         self._runtime = runtime
         self._body_store = body_store
         self._undoer = undoer
         self._daemon_name = daemon_name
-        self._on_tool_finished = on_tool_finished
+        self._on_tool_done = on_tool_done
         self._late_outcome_tasks = RunningTasks()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
@@ -93,20 +90,19 @@ class CallOpener:
         call.resources = compute_resource_names(server.name, account.name, call.tool, values)
         key = _extract_key(call)
         if key is None:
-            return await self._run_with_identity(call.identity, call, tool, body)
+            return await self._submit(call.identity, call, tool, body)
         self._session_by_account[account.name] = call.session
         is_account_active = partial(self._is_account_active, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
         read_body = partial(self._decode_and_mask, call)
-        identity = AccountKey(
-            server, tool.name, canonical_json(key), call.session, body, read_body, is_account_active, schema
-        )
+        key_json = canonical_json(key)
+        identity = AccountKey(server, tool.name, key_json, call.session, body, read_body, is_account_active, schema)
         try:
-            call_result = await self._run_with_identity(identity, call, tool, body)
+            call_result = await self._submit(identity, call, tool, body)
         except KeyConflictError as error:
             await self._handle_duplicate_key(call, identity, error.earlier)
             raise
-        if isinstance(call_result.outcome, Committed) and call_result.run is None:
+        if isinstance(call_result.outcome, Committed) and call_result.run is None:  # an earlier call's result
             await self._handle_duplicate_key(call, identity, call_result.outcome)
         return call_result
 
@@ -137,9 +133,7 @@ class CallOpener:
             return False
         return not response.never_ran
 
-    async def _run_with_identity(
-        self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues
-    ) -> Ended:
+    async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> Ended:
         bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
         targets = [runtime_mapping.compute_undo_target(call.tool, variant) for variant in bodies]
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
@@ -157,7 +151,7 @@ class CallOpener:
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
-        request.last_arguments = partial(self._encode_with_old_state, call, body, 1)
+        request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
         return await self._run_when_free(call, request)
 
     async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
@@ -200,5 +194,5 @@ class CallOpener:
             await self._body_store.add_references(running.call_id, result)
             return result
         finally:
-            if call.run is not None:
-                self._on_tool_finished(call)
+            if call.is_sent:
+                self._on_tool_done(call)

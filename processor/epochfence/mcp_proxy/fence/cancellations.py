@@ -51,9 +51,7 @@ def choose_action(call: CancelledCall, linger_s: float, settle_s: float) -> Canc
         return CancellationAction.ABORT if has_wait_expired else CancellationAction.WAIT
     if call.has_waiting_repeat:
         return CancellationAction.WAIT
-    if not call.is_timeout or has_wait_expired:
-        return CancellationAction.SEND
-    return CancellationAction.WAIT
+    return CancellationAction.SEND if has_wait_expired or not call.is_timeout else CancellationAction.WAIT
 
 
 def is_timeout(cancellation: RpcMessage) -> bool:

@@ -5,6 +5,9 @@
 3. A call identical to a pending one is a *repeat*. `RepeatedCall.action` decides whether it gets the original's result,
    waits, is rejected, or runs. A *retry* is a repeat from the same account with no other write in between.
 
+For example, a client times out on `send_email` and sends the same request again. The retry waits for the original and
+receives its result, so only one email is sent.
+
 Some clients time out without sending a cancellation. A call therefore also counts as a repeat if an identical running
 call lost its connection, or came from the same client at least a second earlier. Identical calls in one model message
 arrive closer together, and both run.
@@ -23,6 +26,7 @@ from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import RecipientTracker, may_be_same_client
+from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.messages import parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
@@ -46,25 +50,21 @@ class FinishingCoordinator:
         abandoned = [other.delivery for other in self.running.values() if other.appears_abandoned(call)]
         await self._reply_from_candidates(call, dict.fromkeys([*self.deliveries.pending.values(), *abandoned]))
 
-    async def _reply_if_remote_repeat(
-        self, call: FinishingCall, record_task: "asyncio.Task[None]", call_id: str
-    ) -> None:
+    async def _reply_if_remote_repeat(self, call: FinishingCall, record_task: asyncio.Task[None], call_id: str) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
         await record_task
         if call.delivery.call_id != call_id:
             call.delivery.call_id = call_id
             await self.deliveries.record_request(call.delivery)
         while not call.reply.done() and (other := await self.deliveries.find_running_duplicate(call.delivery)):
-            await self._wait_for_original(other, call, None)
-        await self._reply_from_candidates(
-            call, [other for other in self.deliveries.pending.values() if other.client() is None]
-        )
+            await self._wait_for_original(other, call, timeout_s=None)
+        without_client = [other for other in self.deliveries.pending.values() if other.client() is None]
+        await self._reply_from_candidates(call, without_client)
 
     async def _reply_from_candidates(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
         """Match the call against identical candidates, starting with those that have the fewest waiting repeats."""
-        duplicates = [
-            other for other in candidates if other.digest in call.digests and may_be_same_client(call.session, other)
-        ]
+        identical = (other for other in candidates if other.digest in call.digests)
+        duplicates = [other for other in identical if may_be_same_client(call.session, other)]
         duplicates.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
         for original in duplicates:
             if call.reply.done():
@@ -81,22 +81,17 @@ class FinishingCoordinator:
                     # Its outcome was delivered to another call in the meantime.
                     continue
             if not call.reply.done():
-                self._apply_repeat_action(
-                    call,
-                    original,
-                    original_call,
-                    comparison._replace(original_status=self._compare_with_original(call, original).original_status),
-                )
+                status = self._compare_with_original(call, original).original_status
+                self._apply_repeat_action(call, original, original_call, comparison._replace(original_status=status))
 
     def _compare_with_original(self, call: FinishingCall, original: Delivery) -> RepeatedCall:
         # A server that has received a cancellation may never respond.
         is_cancelled = original in self.running and self.running[original].is_cancellation_sent
-        listed_tool = call.session.tools.get(call.name)
         return RepeatedCall(
             EffectStatus.UNKNOWN if is_cancelled else original.status,
             is_same_account=call.session.account.owns(original.environment),
             has_write_between=call.tool.key is None and self.recipients.has_written_since(call.session, original),
-            is_idempotent=listed_tool is not None and listed_tool.is_idempotent,
+            is_idempotent=call.is_idempotent,
         )
 
     async def _wait_for_original(self, original: Delivery, repeat: FinishingCall, timeout_s: float | None) -> None:
@@ -113,24 +108,17 @@ class FinishingCoordinator:
         if comparison.action is RepeatAction.REPLAY:
             response = {"result": self._read_body(original.payload)}
             if result_notices.can_append_notices(response):
-                notice = model_messages.format_replay_notice(
-                    repeat.name, is_same_client=original.client() is repeat.session
-                )
+                is_same_client = original.client() is repeat.session
+                notice = model_messages.format_replay_notice(repeat.name, is_same_client=is_same_client)
                 response = result_notices.append_notices(response, [notice])
             self._deliver(repeat, original, repeat.encode_response(response))
         elif comparison.action is RepeatAction.WAIT:
             repeat.send_reply(model_messages.format_still_running(repeat.name))
         elif comparison.action is RepeatAction.REJECT:
             self._reject_once(repeat, original, comparison)
-        elif (
-            comparison.is_retry
-            and original_call
-            and original_call.response
-            and original_call.had_no_effect
-            and not original_call.is_cancellation_sent
-        ):
+        elif comparison.is_retry and original_call and (refusal := original_call.reusable_refusal):
             # The original failed while this retry was waiting for it, so the retry gets the same error.
-            self._deliver(repeat, original, repeat.encode_response(original_call.response.message))
+            self._deliver(repeat, original, repeat.encode_response(refusal.message))
         elif comparison.is_same_account:
             self.deliveries.mark_received(original)
         if original_call is not None and repeat.reply.done():
@@ -141,11 +129,8 @@ class FinishingCoordinator:
         outcome = self._describe_outcome(original, repeat.session) if comparison.is_same_account else None
         rejection = model_messages.format_ambiguous_repeat(repeat.name, original.age_s, outcome)
         if comparison.is_retry:
-            self._deliver(
-                repeat,
-                original,
-                model_messages.format_repeat_in_doubt(repeat.name, has_key=repeat.tool.key is not None),
-            )
+            message = model_messages.format_repeat_in_doubt(repeat.name, has_key=repeat.tool.key is not None)
+            self._deliver(repeat, original, message)
         elif comparison.is_same_account and original.status is not EffectStatus.RUNNING:
             self._deliver(repeat, original, rejection)
         else:
@@ -158,7 +143,7 @@ class FinishingCoordinator:
         call.send_reply(reply)
         self.recipients.record_sent(delivery, call.session, call.request["id"])
 
-    async def supervise(self, call: FinishingCall, runtime_task: "asyncio.Future[Ended]") -> None:
+    async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[Ended]) -> None:
         """Wait for a new call, and reply to its client. Runtime errors propagate only if the tool has not started."""
         self.recipients.record_write(call.session, call.delivery.digest, self.running)
         self.running[call.delivery] = call
@@ -193,14 +178,12 @@ class FinishingCoordinator:
             self.deliveries.mark_pending(call.delivery)
 
     def _report_outcome(self, call: FinishingCall, call_result: Ended | None) -> None:
-        """Set the outcome, and reply if the client is still waiting. `call_result` is None without a log decision."""
+        """Set the outcome, and notify the client. `call_result` is None without a log decision."""
         delivery = call.delivery
         outcome = None if call_result is None else call_result.outcome
-        reply = (
-            model_messages.format_undecided(call.name)
-            if call_result is None
-            else call.build_reply(call_result, self._read_body)
-        )
+        reply: bytes | str = model_messages.format_undecided(call.name)
+        if call_result is not None:
+            reply = call.build_reply(call_result, self._read_body)
         if isinstance(outcome, Committed):
             delivery.set_outcome(EffectStatus.SUCCEEDED, outcome.payload)
         elif call.proven_status is not None:
@@ -216,7 +199,11 @@ class FinishingCoordinator:
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and call_result is not None and call.can_be_undone
         if not is_being_undone:
             self.deliveries.watch(delivery)
+        self._notify_client(call, reply, is_being_undone=is_being_undone)
 
+    def _notify_client(self, call: FinishingCall, reply: bytes | str, *, is_being_undone: bool) -> None:
+        """Send `reply` if the client is still waiting. Otherwise decide whether it needs a notice later."""
+        delivery = call.delivery
         if call.reply.done():
             if is_being_undone or (delivery.status is EffectStatus.FAILED and not call.was_reported_pending):
                 # No notice is needed: the model correctly assumes that the call had no effect.
@@ -244,11 +231,8 @@ class FinishingCoordinator:
         notices = []
         for delivery in due_deliveries[:_MAX_NOTICES_PER_RESPONSE]:
             arguments = self._read_body(delivery.arguments).get("arguments")
-            notices.append(
-                model_messages.format_outcome_notice(
-                    delivery.tool.partition("/")[2], arguments, self._describe_outcome(delivery, session)
-                )
-            )
+            outcome = self._describe_outcome(delivery, session)
+            notices.append(model_messages.format_outcome_notice(strip_server_name(delivery.tool), arguments, outcome))
             self.recipients.record_sent(delivery, session, request_id, as_notice=True)
         return to_line(result_notices.append_notices(response, notices))
 
@@ -259,19 +243,15 @@ class FinishingCoordinator:
             return model_messages.format_failure_outcome(delivery.payload)
         if delivery.status is EffectStatus.RUNNING:
             return model_messages.RUNNING_OUTCOME
-        listed_tool = session.tools.get(delivery.tool.partition("/")[2])
-        return model_messages.format_in_doubt_outcome(
-            is_idempotent=listed_tool is not None and listed_tool.is_idempotent
-        )
+        listed_tool = session.tools.get(strip_server_name(delivery.tool))
+        is_idempotent = listed_tool is not None and listed_tool.is_idempotent
+        return model_messages.format_in_doubt_outcome(is_idempotent=is_idempotent)
 
 
-async def _wait_for_decision(call: FinishingCall, runtime_task: "asyncio.Future[Ended]") -> Ended | None:
+async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[Ended]) -> Ended | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
-    if (
-        call.tool.lookup is not None
-        and call.runtime_call is not None
-        and not (call.has_succeeded or call.had_no_effect)
-    ):
+    needs_lookup = call.tool.lookup is not None and not (call.has_succeeded or call.had_no_effect)
+    if needs_lookup and call.runtime_call is not None:
         await wait_for_first(runtime_task, timeout_s=max(call.settle_s, DECISION_TIMEOUT_S))
         call.runtime_call.stop_waiting()
     await wait_for_first(runtime_task, timeout_s=DECISION_TIMEOUT_S)

@@ -81,6 +81,15 @@ class ProxiedCall(ABC):
         """The arguments, then the old state (if any), encoded for the log."""
         self._old_state: CallValues = {}
 
+    @property
+    def is_sent(self) -> bool:
+        return self.run is not None
+
+    @property
+    def is_idempotent(self) -> bool:
+        listed_tool = self.session.tools.get(self.name)
+        return listed_tool is not None and listed_tool.is_idempotent
+
     @cached_property
     def secrets(self) -> SecretMasker:
         """The masker for this call's secrets. Access it only after the session has loaded the tool's schema."""
@@ -125,10 +134,9 @@ class ProxiedCall(ABC):
             self.payload = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.payload)
         if error is not None:
-            may_still_land = "error" in self.response.message or matches(self.tool.doubtful, error, if_slow=True)
-            self.request_state.has_final_error = not may_still_land and not server_errors.is_timeout(
-                self.response, self.arguments
-            )
+            may_be_running = "error" in self.response.message or matches(self.tool.doubtful, error, if_slow=True)
+            may_be_running = may_be_running or server_errors.is_timeout(self.response, self.arguments)
+            self.request_state.has_final_error = not may_be_running
             raise ToolError
         self.payload = await body_store.encode(masked_response.result)
         return self.payload
@@ -148,9 +156,8 @@ class ProxiedCall(ABC):
     @property
     def has_succeeded(self) -> bool:
         """Whether the server reported success. The log may still reject the result as late."""
-        return (
-            self.response is not None and server_errors.get_error_text(self.response) is None and not self.had_no_effect
-        )
+        is_result = self.response is not None and server_errors.get_error_text(self.response) is None
+        return is_result and not self.had_no_effect
 
     @property
     def can_be_undone(self) -> bool:
@@ -172,11 +179,9 @@ class ProxiedCall(ABC):
             self.reply.set_result(self._encode_reply(reply))
 
     def _encode_reply(self, reply: bytes | str) -> bytes:
-        return (
-            model_messages.encode_error_response(self.request, reply, self.session.sender_meta)
-            if isinstance(reply, str)
-            else reply
-        )
+        if isinstance(reply, str):
+            return model_messages.encode_error_response(self.request, reply, self.session.sender_meta)
+        return reply
 
     def encode_response(self, response: RpcMessage) -> bytes:
         """Encode another request's response, or a task's result, under this request's id."""
@@ -204,21 +209,21 @@ class ProxiedCall(ABC):
             return self.encode_response({"result": read_body(outcome.payload)})
         if self.had_no_effect:
             return self.encode_server_response()
-        if isinstance(outcome, Failed | Cancelled) or (self.run is None and call_result.run is not None):
+        is_opened_but_unsent = call_result.run is not None and not self.is_sent
+        if isinstance(outcome, Failed | Cancelled) or is_opened_but_unsent:
             return model_messages.format_not_started(self.name, "it was given up before it began")
         advice_inputs = replace(
             AdviceInputs() if self.runtime_call is None else self.runtime_call.advice_inputs,
             can_undo=self.can_be_undone,
             wait_timeout_ms=int(self.tool.timeout_s * 1000),
         )
-        listed_tool = self.session.tools.get(self.name)
         # The server deduplicates identical calls, so a retry is safe.
-        if listed_tool is not None and listed_tool.is_idempotent and self.tool.key is None:
+        if self.is_idempotent and self.tool.key is None:
             advice_inputs = replace(advice_inputs, deduplicates_repeats=True, reruns_if_no_effect=True)
         return model_messages.format_aborted(self.name, outcome, advice_inputs, self._describe_abort_cause())
 
     def _describe_abort_cause(self) -> str:
-        if self.run is None:
+        if not self.is_sent:
             return "an earlier call with the same key was given up"
         if self.is_cancelled:
             return "it was cancelled"
@@ -227,6 +232,4 @@ class ProxiedCall(ABC):
         if self.response is not None:
             error = server_errors.get_error_text(ServerResponse(self.secrets.mask(self.response.message), b""))
             return f"it failed ({sanitize_detail(mask_credentials(error or ''))})"
-        if self.has_tool_finished:
-            return "its server has ended"
-        return "it did not answer in time"
+        return "its server has ended" if self.has_tool_finished else "it did not answer in time"

@@ -70,9 +70,8 @@ class FinishingCall(ProxiedCall):
     def digests(self) -> list[str]:
         """The digests that identify an identical call. The first is stored, so it uses scrypt if it covers a secret."""
         digest = hash_call(self.name, self.arguments)
-        return (
-            [digest] if self.secrets.arguments == self.arguments else [scrypt_digest(self.server.name, digest), digest]
-        )
+        has_secrets = self.secrets.arguments != self.arguments
+        return [scrypt_digest(self.server.name, digest), digest] if has_secrets else [digest]
 
     @cached_property
     def delivery(self) -> Delivery:
@@ -125,9 +124,7 @@ class FinishingCall(ProxiedCall):
         finally:
             if is_valid_id(token) and self.session.on_progress.get(token) == self._forward_progress_to_repeats:
                 del self.session.on_progress[token]
-        if is_task_handle(response):
-            return await self._follow_task(response)
-        return response
+        return await self._follow_task(response) if is_task_handle(response) else response
 
     def _stop_waiting_for_server(self) -> None:
         """Also restart the deadline, because a lost request may take effect for another `timeout_s`."""
@@ -163,6 +160,11 @@ class FinishingCall(ProxiedCall):
         if cancellations.is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):
             return False
         return super().had_no_effect
+
+    @property
+    def reusable_refusal(self) -> ServerResponse | None:
+        """The response, if it shows that the call did nothing and no cancellation can have caused that."""
+        return self.response if self.had_no_effect and not self.is_cancellation_sent else None
 
     @property
     def proven_status(self) -> EffectStatus | None:
@@ -227,7 +229,7 @@ class FinishingCall(ProxiedCall):
         """Forward the cancellation or stop waiting if either is due, and schedule the next check."""
         if self._cancellation_timer is not None:
             self._cancellation_timer.cancel()
-        if self.cancellation is None or self.run is None or self.server_wait_done.done():
+        if self.cancellation is None or not self.is_sent or self.server_wait_done.done():
             return
         loop = asyncio.get_running_loop()
         state = CancelledCall(

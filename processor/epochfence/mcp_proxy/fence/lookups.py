@@ -46,11 +46,8 @@ class LookupExchange(NamedTuple):
     def text(self) -> str:
         """The error message, the result's text, or else its data as JSON."""
         result = self.response.result
-        return (
-            get_error_text(self.response)
-            or get_result_text(result)
-            or json.dumps(result.get("structuredContent") or _get_media_parts(result))
-        )
+        text = get_error_text(self.response) or get_result_text(result)
+        return text or json.dumps(result.get("structuredContent") or _get_media_parts(result))
 
     @property
     def data(self) -> Any:
@@ -66,7 +63,8 @@ class LookupExchange(NamedTuple):
         text = self.text
         for value in self.arguments.values():
             text = re.sub(rf"(?<!\w){re.escape(str(value))}(?!\w)", " ", text)
-        return matches(pattern, " ".join(re.findall(r"\w+", text) or re.findall(r"\w+", self.text)), fullmatch=True)
+        words = re.findall(r"\w+", text) or re.findall(r"\w+", self.text)
+        return matches(pattern, " ".join(words), fullmatch=True)
 
     @property
     def is_empty_or_not_found(self) -> bool:
@@ -96,9 +94,7 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
     # The two matches disagree only if the pattern timed out.
     if not matches(absent_pattern, text):
         return Evidence.UNKNOWN
-    if lookup.is_error or matches(absent_pattern, text, fullmatch=True):
-        return Evidence.ABSENT
-    return None
+    return Evidence.ABSENT if lookup.is_error or matches(absent_pattern, text, fullmatch=True) else None
 
 
 def classify_by_control(
@@ -110,9 +106,7 @@ def classify_by_control(
     if lookup.matches_control(control):
         if control.text == lookup.text and _control_mentions_real_name(lookup, control):
             return Evidence.PRESENT
-        if matches_absent_pattern or lookup.is_empty_or_not_found:
-            return Evidence.ABSENT
-        return Evidence.UNKNOWN
+        return Evidence.ABSENT if matches_absent_pattern or lookup.is_empty_or_not_found else Evidence.UNKNOWN
     if lookup.is_error or matches_absent_pattern or matches(_FAILURE_PREFIX, lookup.text):
         return Evidence.UNKNOWN
     if lookup.data is not None:
@@ -152,6 +146,4 @@ def _is_empty(data: Any) -> bool:
 
 def _get_shape(data: Any) -> Any:
     """Reduce JSON to its keys and whether each value is empty, so that request ids and timestamps are ignored."""
-    if isinstance(data, dict):
-        return {name: _get_shape(value) for name, value in data.items()}
-    return bool(data)
+    return {name: _get_shape(value) for name, value in data.items()} if isinstance(data, dict) else bool(data)

@@ -67,8 +67,8 @@ def build_control_arguments(arguments: dict[str, Any], id_parameters: list[str])
     for name in id_parameters:
         value = arguments.get(name)
         if type(value) is int:
-            fake_values[name] = 2**30 + secrets.randbelow(2**30)
-        elif isinstance(value, str) and re.search(r"[0-9a-f]{12}$", value):
+            fake_values[name] = 2**30 + secrets.randbelow(2**30)  # large, but still a signed 32-bit integer
+        elif isinstance(value, str) and re.search(r"[0-9a-f]{12}$", value):  # a UUID or hash
             fake_values[name] = value[:-12] + f"{secrets.randbelow(10**12):012}"
         elif isinstance(value, str):
             fake_values |= randomize_identifier({name: value}, [name]) or {}

@@ -7,8 +7,7 @@ tool's `in_doubt` setting selects how the call is handled:
 - "finish": a `FinishingCall` runs to completion. If its client missed the result, a *repeat* (an identical call) gets
   it, or it is appended to a later result as a notice.
 
-A *body* is a call's arguments or result as stored in the log. `call.run` is None until the request is sent to the
-server.
+A *body* is a call's arguments or result as stored in the log.
 """
 
 import asyncio
@@ -86,6 +85,11 @@ class ProxyFence(SessionFence):
     defaults to `load_settings()`.
     """
 
+    # Replaced on each connection to the log, before `_ready` is set.
+    _body_store: BodyStore
+    _runtime: Calls
+    _opener: CallOpener
+
     def __init__(
         self,
         config: Config,
@@ -131,17 +135,14 @@ class ProxyFence(SessionFence):
                 await wait_for_event(self._stopping, _RECONNECT_DELAY_S)
 
     async def _connect_and_serve(self) -> None:
-        """Connect to the log, recover the previous daemon's calls, and serve until stopped."""
         server_name = self.config.server.name
         legacy_journal = await run_in_thread(LegacyCallJournal, self._files.directory)
         async with connect(self._settings) as connection:
             max_body_bytes = await connection.max_body_bytes()
-            self._body_store = await run_in_thread(
-                BodyStore, self._files.bodies, max_body_bytes, connection.decisions_topic_id
-            )
-            self._undoer = self._undoer or McpUndoer(
-                self._daemon_name, self._body_store, legacy_journal, self._get_undo_session
-            )
+            log_id = connection.decisions_topic_id
+            body_store = self._body_store = await run_in_thread(BodyStore, self._files.bodies, max_body_bytes, log_id)
+            if self._undoer is None:  # its in-memory state must survive a reconnect
+                self._undoer = McpUndoer(self._daemon_name, body_store, legacy_journal, self._get_undo_session)
             self._tools |= self._build_tools(self.config)
             journal = FileJournal(self._files.directory / "undone.sqlite")
             runtime_context = Calls.open(
@@ -155,24 +156,29 @@ class ProxyFence(SessionFence):
             deliveries = self._finishing.deliveries
             async with runtime_context as self._runtime, deliveries.connected(self._runtime.log, f"{server_name}/"):
                 self._opener = CallOpener(
-                    self._runtime, self._body_store, self._undoer, self._daemon_name, self._on_tool_finished
+                    self._runtime, body_store, self._undoer, self._daemon_name, self._on_tool_done
                 )
-                cleanup_tasks = RunningTasks()
-                try:
-                    await self._runtime.until_log_is_read()
-                    await takeover.abort_lost_calls(self._runtime, deliveries, legacy_journal, self._read_body)
-                    await import_undelivered_calls(self._runtime, deliveries, self._files, server_name)
-                    self._ready.set()
-                    self.apply_config(self.config)
-                    log.info("the fence is held", server=server_name)
-                    if any(tool.key is not None for tool in self.config.tools.values()):
-                        await self._runtime.say_how_long_keys_last()
-                    cleanup_tasks.spawn(self._run_body_cleanup())
-                    await self._write_status_until_stopped()
-                finally:
-                    self._ready.clear()
-                    self._finishing.recipients.requeue_unread_notices()
-                    await cancel_and_wait(list(cleanup_tasks))
+                await self._recover_and_serve(server_name, legacy_journal)
+
+    async def _recover_and_serve(self, server_name: str, legacy_journal: LegacyCallJournal) -> None:
+        """Recover the previous daemon's calls first, so that a client's retry is recognized as a repeat."""
+        deliveries = self._finishing.deliveries
+        cleanup_tasks = RunningTasks()
+        try:
+            await self._runtime.until_log_is_read()
+            await takeover.abort_lost_calls(self._runtime, deliveries, legacy_journal, self._read_body)
+            await import_undelivered_calls(self._runtime, deliveries, self._files, server_name)
+            self._ready.set()
+            self.apply_config(self.config)  # it may have changed during recovery
+            log.info("the fence is held", server=server_name)
+            if any(tool.key is not None for tool in self.config.tools.values()):
+                await self._runtime.say_how_long_keys_last()
+            cleanup_tasks.spawn(self._run_body_cleanup())
+            await self._write_status_until_stopped()
+        finally:
+            self._ready.clear()
+            self._finishing.recipients.requeue_unread_notices()
+            await cancel_and_wait(list(cleanup_tasks))
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
         return self._body_store.decode(body)
@@ -213,16 +219,13 @@ class ProxyFence(SessionFence):
             if self._runtime.unfinished.calls.keys().isdisjoint([call_id, to_undo_id(call_id)]):
                 del self._undoer.waiting[call_id]  # an operator has resolved it
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
-        return [
-            OutstandingCall(
-                call.call_id,
-                call.tool.name,
-                call.opened_at_ms or call.aborted_at_ms or 0,
-                wait_reason_by_id.get(call.call_id),
-            )
-            for call in self._runtime.unfinished.calls.values()
-            if call.aborted_at_ms is not None or (call.opened_at_ms or 0) < cutoff_ms
-        ]
+        outstanding = []
+        for call in self._runtime.unfinished.calls.values():
+            if call.aborted_at_ms is not None or (call.opened_at_ms or 0) < cutoff_ms:
+                since_ms = call.opened_at_ms or call.aborted_at_ms or 0
+                wait_reason = wait_reason_by_id.get(call.call_id)
+                outstanding.append(OutstandingCall(call.call_id, call.tool.name, since_ms, wait_reason))
+        return outstanding
 
     def stop(self) -> None:
         """Make `run` return. Call this only when the fence is idle."""
@@ -243,7 +246,7 @@ class ProxyFence(SessionFence):
     def _has_active_undo(self, call: UnfinishedCall) -> bool:
         """Whether the daemon must stay alive for this call's undo.
 
-        It need not for an undo that is waiting for a client, because that client will start a new daemon. A failing
+        An undo that is waiting for a client does not count, because that client will start a new daemon. A failing
         undo keeps it alive only for `_UNDO_RETRY_WINDOW_MS`.
         """
         assert self._undoer is not None
@@ -256,11 +259,9 @@ class ProxyFence(SessionFence):
 
     async def drain_session(self, session: Session, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
-        while running_calls := [
-            call for call in self._in_flight if call.session is session and call.request_state.is_awaited
-        ]:
-            await asyncio.wait([call.server_wait_done for call in running_calls], timeout=timeout_s)
-            if not any(isinstance(call, FinishingCall) and call.repeats for call in running_calls):
+        while calls := [call for call in self._in_flight if call.session is session and call.request_state.is_awaited]:
+            await asyncio.wait([call.server_wait_done for call in calls], timeout=timeout_s)
+            if not any(isinstance(call, FinishingCall) and call.repeats for call in calls):
                 return
             timeout_s = max(timeout_s, 1)
 
@@ -336,7 +337,7 @@ class ProxyFence(SessionFence):
             return await call.reply
         finally:
             del self._awaiting_reply[session, request["id"]]
-            if call.run is None and call.is_cancelled:
+            if not call.is_sent and call.is_cancelled:
                 handler_task.cancel()
 
     def _create_call(self, session: Session, request: RpcMessage, line: bytes) -> ProxiedCall:
@@ -389,9 +390,8 @@ class ProxyFence(SessionFence):
             elif isinstance(call, FinishingCall):
                 await self._handle_finishing_call(call)
             elif "task" in call.request["params"]:
-                call.send_reply(
-                    model_messages.format_not_started(call.name, "it is fenced, and a fenced tool cannot run as a task")
-                )
+                reason = "it is fenced, and a fenced tool cannot run as a task"
+                call.send_reply(model_messages.format_not_started(call.name, reason))
             else:
                 self._record_write(call)
                 call.send_reply(call.build_reply(await self._run_in_runtime(call), self._read_body))
@@ -402,13 +402,12 @@ class ProxyFence(SessionFence):
         except Exception as error:  # noqa: BLE001 - such as a full disk
             log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
             reason = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
-            call.send_reply(
-                call.describe_not_started(reason) if call.run is None else model_messages.format_undecided(call.name)
-            )
+            message = model_messages.format_undecided(call.name) if call.is_sent else call.describe_not_started(reason)
+            call.send_reply(message)
         finally:
             if isinstance(call, FinishingCall):
                 call.ticket.release()
-            if call.run is None:
+            if not call.is_sent:
                 self._in_flight.discard(call)
 
     async def _prepare_session(self, session: Session, tool: str) -> None:
@@ -427,7 +426,7 @@ class ProxyFence(SessionFence):
     def _record_write(self, call: ProxiedCall) -> None:
         """Record an undoable or unfenced write, because a repeat that follows it no longer counts as a retry."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
-            self._finishing.recipients.record_write(call.session, "", self._finishing.running)
+            self._finishing.recipients.record_write(call.session, digest="", running=self._finishing.running)
 
     async def _handle_finishing_call(self, call: FinishingCall) -> None:
         """Forward a call that needs no fencing, reply to a repeat, or run the call to completion."""
@@ -444,7 +443,7 @@ class ProxyFence(SessionFence):
         try:
             await self._finishing.supervise(call, runtime_task)
         finally:
-            if call.run is None:
+            if not call.is_sent:
                 runtime_task.cancel()
 
     async def _run_in_runtime(self, call: ProxiedCall) -> Ended:
@@ -452,7 +451,7 @@ class ProxyFence(SessionFence):
         self._in_flight.add(call)
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
 
-    def _on_tool_finished(self, call: ProxiedCall) -> None:
+    def _on_tool_done(self, call: ProxiedCall) -> None:
         """A late response may correct an outcome that was already reported to the model."""
         self._in_flight.discard(call)
         if isinstance(call, FinishingCall) and call.delivery.outcome_ready.done() and call.proven_status is not None:
@@ -460,17 +459,17 @@ class ProxyFence(SessionFence):
 
     # ---- start timeouts ----------------------------------------------------------------------------------------------
 
-    def _schedule_start_timeout(self, call: ProxiedCall, handler_task: "asyncio.Task[None]") -> None:
+    def _schedule_start_timeout(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
         """Reject the call unless it is sent within `timeout_s`. Nothing else limits its wait for earlier calls."""
 
         def on_timeout() -> None:
-            if call.run is None and not call.reply.done():
+            if not call.is_sent and not call.reply.done():
                 self._tasks.spawn(self._reject_if_blocked(call, handler_task))
 
         timer = asyncio.get_running_loop().call_later(call.tool.timeout_s, on_timeout)
         handler_task.add_done_callback(lambda _: timer.cancel())
 
-    async def _reject_if_blocked(self, call: ProxiedCall, handler_task: "asyncio.Task[None]") -> None:
+    async def _reject_if_blocked(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
         """Reject a call that has not started, and explain why.
 
         A finishing call keeps waiting if it is a repeat, or if a client is still waiting for the call that blocks it.
@@ -481,7 +480,7 @@ class ProxyFence(SessionFence):
                 self._schedule_start_timeout(call, handler_task)
                 return
         reason = await self._explain_delay(call)
-        if call.run is None:
+        if not call.is_sent:
             call.send_reply(call.describe_not_started(reason, RETRY_WHEN_FREE))
             handler_task.cancel()
 
@@ -511,8 +510,8 @@ class ProxyFence(SessionFence):
         return call_ids
 
     def _find_running_conflicts(self, call: ProxiedCall) -> list[ProxiedCall]:
-        return [other for other in self._in_flight if other.run is not None and other.conflicts_with(call)]
+        return [other for other in self._in_flight if other.is_sent and other.conflicts_with(call)]
 
     def _is_blocking(self, call: ProxiedCall) -> bool:
         """Whether a local client is waiting for another call that cannot start until this one finishes."""
-        return any(other.run is None and other.conflicts_with(call) for other in self._awaiting_reply.values())
+        return any(not other.is_sent and other.conflicts_with(call) for other in self._awaiting_reply.values())

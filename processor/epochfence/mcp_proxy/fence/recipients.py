@@ -29,6 +29,7 @@ def may_be_same_client(session: Session, delivery: Delivery) -> bool:
         return False
     if delivery.has_client:
         return delivery.client() is session
+    # `lasting` is the account digest that survives token rotation. Calls imported from 0.4.0 have none.
     return session.account.owns(delivery.environment) or delivery.lasting in (session.account.stable_name, None)
 
 
@@ -36,11 +37,8 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
     """Whether the session belongs to the original client, or to its successor after a reconnect."""
     if delivery.client() is session:
         return True
-    return (
-        not delivery.has_client
-        and session.started_at_s > delivery.requested_at_s
-        and session.account.owns(delivery.environment)
-    )
+    may_have_reconnected = not delivery.has_client and session.started_at_s > delivery.requested_at_s
+    return may_have_reconnected and session.account.owns(delivery.environment)
 
 
 @dataclass
@@ -64,6 +62,7 @@ class RecipientTracker:
         self._sent_as_notice: WeakSet[Delivery] = WeakSet()
         self._unread_notices: dict[Delivery, _UnreadNotice] = {}
         self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
+        """The call digest and event loop time of each session's latest write."""
 
     def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
         """Record a write, after which a repeat of the client's other calls no longer counts as a retry."""

@@ -59,15 +59,14 @@ async def explain_blocker(runtime: Calls, candidate_ids: Iterable[str]) -> str:
     """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidate_ids:
         state = await runtime.log.fetch_state(call_id)
-        if is_settled(state) and runtime.unfinished.is_tool_running(call_id):
-            return (
-                f"{BLOCKED_MESSAGE}: the call {call_id} hangs, and blocks the object until its server answers or ends"
-            )
         if is_settled(state):
-            continue
-        if isinstance(state, Escalated):
+            if not runtime.unfinished.is_tool_running(call_id):
+                continue
+            status = "hangs, and blocks the object until its server answers or ends"
+        elif isinstance(state, Escalated):
             resolve_hint = f"`{format_command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
-            return f"{BLOCKED_MESSAGE}: the call {call_id} is flagged for an operator, who can free the object with {resolve_hint}"
-        activity = "is running" if isinstance(state, Permit) else "is being undone or checked"
-        return f"{BLOCKED_MESSAGE}: the call {call_id} {activity}"
+            status = f"is flagged for an operator, who can free the object with {resolve_hint}"
+        else:
+            status = "is running" if isinstance(state, Permit) else "is being undone or checked"
+        return f"{BLOCKED_MESSAGE}: the call {call_id} {status}"
     return f"{UNKNOWN_BLOCKER}. `epochfence mcp status` shows the calls that are not over"

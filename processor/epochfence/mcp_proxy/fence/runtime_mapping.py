@@ -30,8 +30,7 @@ FINISH_TIMEOUT_S = 24 * 3600
 class PausingTool(Tool):
     """A tool whose timeout can be suspended for up to `pause_ms`, for example while the server waits for user input.
 
-    `max_timeout_ms` includes the pause. Few calls use much of it, so it does not extend an aborted call's resource
-    locks.
+    `max_timeout_ms` includes the pause. Long pauses are rare, so it does not extend an aborted call's resource locks.
     """
 
     pause_ms: int = _MAX_PAUSE_MS
@@ -68,6 +67,11 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "pause_ms": pause_ms,
         "in_doubt": tool.in_doubt,
     }
+
+
+def strip_server_name(runtime_tool_name: str) -> str:
+    """Return "create_issue" for "github/create_issue"."""
+    return runtime_tool_name.partition("/")[2]
 
 
 def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
@@ -109,6 +113,4 @@ def _normalize(value: Any) -> Any:
         return [_normalize(item) for item in value]
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
-    if value is None or value is MISSING:
-        return None
-    return str(value)
+    return None if value is None or value is MISSING else str(value)

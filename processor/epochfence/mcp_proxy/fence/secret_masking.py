@@ -13,13 +13,8 @@ from typing import Any
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, get_properties
+from epochfence.text import secret_masking as detection
 from epochfence.text.names import split_singular_words
-from epochfence.text.secret_masking import (
-    find_secret_in_item,
-    find_secrets_in_command,
-    find_secrets_in_text,
-    is_secret_name,
-)
 
 _MIN_SECRET_LENGTH = 4
 """Shorter secrets are masked only in their own argument, because they would match too much unrelated text."""
@@ -35,14 +30,12 @@ class SecretMasker:
     def __init__(self, server: ServerConfig, tool: ToolConfig, listed_tool: ListedTool | None, arguments: Any) -> None:
         self._secret_strings: set[str] = set()
         self._schema = {} if listed_tool is None else listed_tool.input_schema
-        unlogged = {
-            name: self._register_secret(value) for name, value in arguments.items() if name in (tool.unlogged or ())
-        }
+        unlogged_names = tool.unlogged or ()
+        unlogged = {name: self._register_secret(value) for name, value in arguments.items() if name in unlogged_names}
         self.arguments: dict[str, Any] = arguments | unlogged
         if tool.in_doubt == "finish" and not tool.calls and tool.unlogged != []:
-            self._register_secret(
-                find_secrets_in_command(server.command or [server.url or ""])
-            )  # an error may quote them
+            # An error may quote the server's command line or URL.
+            self._register_secret(detection.find_secrets_in_command(server.command or [server.url or ""]))
             self.arguments = self._mask_likely_secrets(self.arguments, self._schema)
         self.arguments = self.mask(self.arguments)
 
@@ -64,23 +57,25 @@ class SecretMasker:
         if isinstance(value, dict | list):
             for child in value.values() if isinstance(value, dict) else value:
                 self._register_secret(child)
-        elif (
-            type(value) in (str, int) and len(text := str(value)) >= _MIN_SECRET_LENGTH and text not in _BOOLEAN_STRINGS
-        ):
-            self._secret_strings |= {
-                text,
-                json.dumps(text)[1:-1],
-                json.dumps(text, ensure_ascii=False)[1:-1],
-                repr(text)[1:-1],
-            }
+        elif type(value) in (str, int):
+            text = str(value)
+            if len(text) >= _MIN_SECRET_LENGTH and text not in _BOOLEAN_STRINGS:
+                quoted_forms = json.dumps(text), json.dumps(text, ensure_ascii=False), repr(text)
+                self._secret_strings |= {text, *(quoted[1:-1] for quoted in quoted_forms)}
         return MASK
 
+    def _flatten_schema(self, schema: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Merge `anyOf` alternatives and `$ref` targets into one schema."""
+        definitions = as_object(self._schema.get("$defs"))
+        alternatives = schema["anyOf"] if isinstance(schema.get("anyOf"), list) else []
+        for variant in map(as_object, [schema, *alternatives]):
+            ref_name = str(variant.get("$ref")).rpartition("/")[2]
+            schema = {**schema, **variant, **as_object(definitions.get(ref_name))}
+        return schema
+
     def _mask_likely_secrets(self, value: Any, schema: Mapping[str, Any], name: str = "") -> Any:
-        # Merge `anyOf` alternatives and `$ref` targets into one schema.
-        for variant in [schema, *(schema["anyOf"] if isinstance(schema.get("anyOf"), list) else [])]:
-            ref_name = str(as_object(variant).get("$ref")).rpartition("/")[2]
-            schema = {**schema, **as_object(variant), **as_object(as_object(self._schema.get("$defs")).get(ref_name))}
-        if is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
+        schema = self._flatten_schema(schema)
+        if detection.is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
             return value if value is None or isinstance(value, bool) else self._register_secret(value)
         if isinstance(value, dict):
             fields = get_properties(schema)
@@ -90,20 +85,21 @@ class SecretMasker:
             }
         if isinstance(value, list):
             items = [self._mask_likely_secrets(child, as_object(schema.get("items"))) for child in value]
-            if not name and len(items) == 2 and isinstance(items[0], str) and is_secret_name(items[0]):
+            if not name and len(items) == 2 and isinstance(items[0], str) and detection.is_secret_name(items[0]):
                 # A name-value pair, such as ["API_KEY", "…"].
                 return [items[0], self._register_secret(value[1])]
             is_command = not _COMMAND_KEYS.isdisjoint(split_singular_words(name))
             return [self._mask_list_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
         if isinstance(value, str):
-            self._register_secret(find_secrets_in_text(value))
+            self._register_secret(detection.find_secrets_in_text(value))
         return value
 
     def _mask_list_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
         """Mask the secret in lists such as `["--token", "…"]` or `["DB_PASS=…"]`."""
         if type(item) not in (str, int):
             return item
-        secret = find_secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
+        previous_text = previous if isinstance(previous, str) else ""
+        secret = detection.find_secret_in_item(previous_text, str(item), is_command=is_command)
         return str(item).removesuffix(secret) + self._register_secret(secret) if secret else item
 
 
@@ -111,7 +107,5 @@ def _get_effective_name(key: str, members: dict[str, Any]) -> str:
     """Return `key`, or the secret name that a sibling gives it, as in `{"name": "API_KEY", "value": "…"}`."""
     if split_singular_words(key)[-1:] != ["value"]:
         return key
-    labels = [
-        str(label) for sibling, label in members.items() if _LABEL_KEYS.intersection(split_singular_words(sibling)[-1:])
-    ]
-    return next(filter(is_secret_name, labels), key)
+    labels = [str(members[name]) for name in members if _LABEL_KEYS.intersection(split_singular_words(name)[-1:])]
+    return next(filter(detection.is_secret_name, labels), key)

@@ -88,9 +88,8 @@ def never_ran(response: ServerResponse, tool_name: str | None = None) -> bool:
 
 def is_transport_error(response: ServerResponse) -> bool:
     """Whether the request or response was lost in transit, so that the tool may still be running."""
-    return response.is_lost or (
-        "error" in response.message and _UPSTREAM_TRANSPORT_ERROR.match(get_error_text(response) or "") is not None
-    )
+    is_passed_on = "error" in response.message and _UPSTREAM_TRANSPORT_ERROR.match(get_error_text(response) or "")
+    return response.is_lost or bool(is_passed_on)
 
 
 def is_upstream_timeout(response: ServerResponse) -> bool:

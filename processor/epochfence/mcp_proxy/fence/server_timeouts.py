@@ -45,11 +45,8 @@ def reports_timeout(error: str, arguments: Any = None) -> bool:
         return True
     # The word alone may name a setting, or a column of the request's SQL.
     is_in_request = any(map(_TIMEOUT_WORD.search, timeout_arguments))
-    return (
-        not is_in_request
-        and not _TIMEOUT_SETTING_ERROR.search(error)
-        and _STANDALONE_TIMEOUT_WORD.search(error) is not None
-    )
+    is_name = is_in_request or _TIMEOUT_SETTING_ERROR.search(error)
+    return not is_name and _STANDALONE_TIMEOUT_WORD.search(error) is not None
 
 
 def _mentions_timeout(text: str) -> bool:
@@ -65,9 +62,7 @@ def _remove_echoed_argument(error: str, argument: str) -> str:
 
 
 def _trim_middle(text: str) -> str:
-    if len(text) <= 2 * _HEAD_TAIL_CHARS:
-        return text
-    return f"{text[:_HEAD_TAIL_CHARS]}\n{text[-_HEAD_TAIL_CHARS:]}"
+    return text if len(text) <= 2 * _HEAD_TAIL_CHARS else f"{text[:_HEAD_TAIL_CHARS]}\n{text[-_HEAD_TAIL_CHARS:]}"
 
 
 def _iter_strings(arguments: Any) -> Iterator[str]:

@@ -19,11 +19,9 @@ async def abort_lost_calls(
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
-    lost_by_id = {
-        call.call_id: call
-        for call in runtime.unfinished
-        if call.runner == runtime.log.source and not call.aborted_at_ms
-    }
+    # A restarted daemon keeps its name, so its predecessor's calls appear as its own.
+    own_calls = (call for call in runtime.unfinished if call.runner == runtime.log.source)
+    lost_by_id = {call.call_id: call for call in own_calls if not call.aborted_at_ms}
     for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.unfinished.runs.keys():
         state = await retry(partial(runtime.log.fetch_state, call_id))
         # `Permit` means that the log still considers the call to be running.
@@ -33,6 +31,6 @@ async def abort_lost_calls(
         if call is not None and call.is_finishing:
             await deliveries.adopt(call_id)
             await release_dead_attempt(runtime.log, call.tool, state)
-        elif call is not None and call.tool.finishes and call.tool.undo is None:  # 0.4.0 has opened it
+        elif call is not None and call.tool.finishes and call.tool.undo is None:  # opened by release 0.4.0
             await import_open_call(runtime, deliveries, state, read_body)
         await runtime.log.planner.give_up(state)

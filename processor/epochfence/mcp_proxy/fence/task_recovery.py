@@ -18,7 +18,8 @@ from epochfence.clients import Committed, Escalated, Failed, Permit
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.undo_plan import CallValues
+from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import RUNNING_STATUSES, ServerTask
@@ -40,9 +41,8 @@ async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: S
     """
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
-    entry = TaskEntry(
-        CallRef(run.call_id, run.incarnation), run.tool.name, state, account.environment, account.stable_name
-    )
+    call_ref = CallRef(run.call_id, run.incarnation)
+    entry = TaskEntry(call_ref, run.tool.name, state, account.environment, account.stable_name)
     ledger = call_log.ledger(task_ledger(server.name, short_digest(task.task_id)))
     with suppress(ClusterError, TimeoutError):
         async with timeout(_RECORD_TIMEOUT_S):
@@ -64,11 +64,7 @@ class RecoveredTask:
 
 
 async def recover_task(
-    runtime: Calls,
-    server: ServerConfig,
-    session: Session,
-    task_id: str,
-    read_body: Callable[[bytes | None], CallValues],
+    runtime: Calls, server: ServerConfig, session: Session, task_id: str, read_body: ReadBody
 ) -> RecoveredTask | None:
     """Reconstruct a task, or return None if the server should respond. Raises ClusterError or ServerGoneError."""
     ledger = runtime.log.ledger(task_ledger(server.name, short_digest(task_id)))
@@ -84,6 +80,7 @@ async def recover_task(
             server_state = (await session.send_proxy_request("tasks/get", {"taskId": task_id})).result
     if not own_entries and not server_state:
         return None
+
     entry = (own_entries or candidates)[-1]
     call_id, incarnation = entry.call
     task = {"taskId": task_id, **entry.task_state}
@@ -95,13 +92,12 @@ async def recover_task(
     if getattr(state, "incarnation", None) != incarnation:
         state = undo_state = None
     if isinstance(state, Committed) and undo_state is None:
-        if not own_entries:
+        if not own_entries:  # the stored result may belong to another account
             return None
         result = read_body(state.payload)
     else:
-        result = model_messages.build_error_result(
-            _describe_unsuccessful_call(entry.tool.partition("/")[2], state, undo_state)
-        )
+        message = _describe_unsuccessful_call(strip_server_name(entry.tool), state, undo_state)
+        result = model_messages.build_error_result(message)
     return RecoveredTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
 
 
@@ -114,8 +110,7 @@ def _describe_unsuccessful_call(tool: str, state: CallState | None, undo_state: 
     if undo_state is not None:
         return f"{describe_rollback(tool, undo_state)} {ADVICE[Advice.RETRY_ONLY_IF_ASKED]}"
     if isinstance(state, AbortedState) and (has_no_effect(state) or isinstance(state, Escalated)):
-        return model_messages.format_aborted(
-            tool, state, AdviceInputs(can_undo=True, is_restored=True), "it was given up"
-        )
+        advice_inputs = AdviceInputs(can_undo=True, is_restored=True)
+        return model_messages.format_aborted(tool, state, advice_inputs, cause="it was given up")
     # The undo may need the task's result, which an earlier daemon may have lost.
     return f"{tool} was given up, and its effect is not undone yet. {ADVICE[Advice.DO_NOT_REPEAT]}"

@@ -11,8 +11,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.not_found_patterns import MAX_STATUS_MESSAGE_CHARS
-from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found as looks_like_not_found
+from epochfence.mcp_proxy.fence.not_found_patterns import MAX_STATUS_MESSAGE_CHARS, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, get_error_text, never_ran
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import matches
@@ -25,6 +24,7 @@ CallValues = dict[str, Any]
 
 _FAILURE_PREFIX = r"(?i)\A\s*(error|failed|cannot|could not)\b"
 """Many servers report errors as successful results."""
+_REFUSAL = f"{_FAILURE_PREFIX}|already exists"
 
 
 class ToolRequest(NamedTuple):
@@ -40,12 +40,12 @@ def build_request_values(tool: ToolConfig, arguments: dict[str, Any], meta: dict
     """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
     values: CallValues = {"arguments": arguments}
     paths = iter_paths([template for key, (_, template) in tool.calls.items() if key != "before"])
-    # `$.meta.user` yields ("user",). A bare `$.meta` yields (), and selects every key.
-    used_meta_keys = [steps[1:2] for steps in map(parse_path, paths) if steps[0] == "meta"]
-    if used_meta_keys:
-        values["meta"] = {
-            name: value for name, value in meta.items() if (name,) in used_meta_keys or () in used_meta_keys
-        }
+    meta_paths = [segments for segments in map(parse_path, paths) if segments[0] == "meta"]
+    if ("meta",) in meta_paths:  # a bare `$.meta` selects every key
+        values["meta"] = dict(meta)
+    elif meta_paths:
+        used_keys = {segments[1] for segments in meta_paths}
+        values["meta"] = {name: value for name, value in meta.items() if name in used_keys}
     return values
 
 
@@ -71,9 +71,7 @@ def parse_before_response(response: ServerResponse) -> CallValues:
     error = get_error_text(response)
     if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return {}
-    if error is None:
-        return {"before": response.result}
-    return {"before_error": error}
+    return {"before": response.result} if error is None else {"before_error": error}
 
 
 def was_absent(tool: ToolConfig, values: CallValues) -> bool:
@@ -90,22 +88,21 @@ def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | No
     if tool.needs_answer is not None and not has_required_result:
         raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
     is_from_arguments_alone = tool.before is None and not tool.needs_result
-    if is_from_arguments_alone and matches(
-        f"{_FAILURE_PREFIX}|already exists", get_result_text(values.get("result", {}))
-    ):
+    if is_from_arguments_alone and matches(_REFUSAL, get_result_text(values.get("result", {}))):
         raise NeedsPersonError(f"the answer reads like a refusal, so {undo_tool} could remove what was there before")
     arguments = fill_template(template, values)
     if arguments is MISSING:
         raise NeedsPersonError(f"{undo_tool} needs a value that the call did not return")
     result_values = [fill_template(path, values) for path in iter_paths(template) if parse_path(path)[0] == "result"]
     if result_values and all(value == [] for value in result_values):
-        return None  # some tools take an empty list for "all"
+        return None  # some tools treat an empty list as "all"
     return ToolRequest(undo_tool, arguments)
 
 
 def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, Any]]:
     """Choose `undo` or `undo_new`, and return its tool name and argument template. Raises NeedsPersonError."""
-    _validate_undo_only_if(tool, values.get("arguments", {}))
+    arguments = values.get("arguments", {})
+    _validate_undo_only_if(tool, arguments)
     is_new = was_absent(tool, values)
     if is_new and tool.undo_new is not None:
         return tool.undo_new, tool.undo_new_arguments
@@ -113,21 +110,15 @@ def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, An
         if tool.undo_new:
             raise NeedsPersonError(f"{tool.undo_new} could remove what was there before the call")
         raise NeedsPersonError("no tool undoes it: a person must look")
-    passed_names = [
-        name for name, value in values.get("arguments", {}).items() if value is not None and value is not False
-    ]
+    passed_names = [name for name, value in arguments.items() if value is not None and value is not False]
     if tool.undo_covers is not None and (uncovered := [name for name in passed_names if name not in tool.undo_covers]):
         raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {uncovered[0]!r}")
     if uses_root(tool.undo_arguments, "before"):
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
-        if (
-            tool.before_absent is None
-            and "before" in values
-            and looks_like_not_found(get_result_text(values["before"]))
-        ):
-            raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
         old_text = get_result_text(values.get("before", {}))
+        if tool.before_absent is None and "before" in values and looks_like_not_found(old_text):
+            raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
         # U+FFFD indicates lossy decoding, so writing the text back would corrupt the data.
         if "\ufffd" in old_text or (len(old_text) <= MAX_STATUS_MESSAGE_CHARS and matches(_FAILURE_PREFIX, old_text)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
@@ -153,9 +144,7 @@ def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
         return "it asks for input, and no client is there to give it"
     if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
         error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
-    if error is not None and matches(tool.absent, error):
-        return None
-    return error
+    return None if error is None or matches(tool.absent, error) else error
 
 
 def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
@@ -183,6 +172,5 @@ def is_restored(tool: ToolConfig, values: CallValues, response: ServerResponse) 
         return None
     # Compare only the parts of the state that the undo writes back.
     call_values = {name: value for name, value in values.items() if name != "before"}
-    return bool(
-        fill_template(tool.undo_arguments, call_values | current_values) == fill_template(tool.undo_arguments, values)
-    )
+    current_arguments = fill_template(tool.undo_arguments, call_values | current_values)
+    return bool(current_arguments == fill_template(tool.undo_arguments, values))

@@ -22,24 +22,11 @@ from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.lookups import Evidence, LookupExchange, classify_by_config, classify_by_control
-from epochfence.mcp_proxy.fence.not_found_patterns import (
-    build_control_arguments,
-    build_message_pattern,
-    randomize_identifier,
-)
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
-from epochfence.mcp_proxy.fence.undo_plan import (
-    CallValues,
-    NeedsPersonError,
-    ToolRequest,
-    build_undo_request,
-    build_verification_request,
-    get_undo_error,
-    is_restored,
-    may_restore_not_found_text,
-)
+from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths
 from epochfence.mcp_proxy.patterns import matches
@@ -114,9 +101,12 @@ class McpUndoer:
         values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
         return values if effect.answer is None else values | {"result": self._body_store.decode(effect.answer)}
 
+    def _find_request_state(self, values: CallValues) -> LocalRequestState | None:
+        return self.request_states.get(values.get("request", ""))
+
     def _needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
         """Whether this daemon knows that the call was never sent, or is already permanently undone."""
-        state = self.request_states.get(values.get("request", ""))
+        state = self._find_request_state(values)
         if state is not None:
             return not state.is_started or (state.has_final_error and state.is_undone)
         is_legacy_call = "environment" not in values and values.get("by") == self._daemon_name
@@ -174,13 +164,15 @@ class McpUndoer:
         waiting = self.waiting.get(effect.call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
-        delay_s = backoff_delay(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S) if needs_sign_in else 0
-        retry_at_s = asyncio.get_running_loop().time() + delay_s
-        self.waiting[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures + needs_sign_in, retry_at_s)
+        retry_at_s = asyncio.get_running_loop().time()
+        if needs_sign_in:
+            retry_at_s += backoff_delay(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S)
+            auth_failures += 1
+        self.waiting[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
 
     async def _get_session(self, effect: Effect, values: CallValues) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
-        state = self.request_states.get(values.get("request", ""))
+        state = self._find_request_state(values)
         if state is not None and state.session.is_alive and effect.call_id not in self.waiting:
             return state.session
         if state is not None and state.session.account.full_environment:
@@ -212,7 +204,7 @@ class McpUndoer:
             raise NoReplyError(f"{request.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{request.tool} could not be called: {error}") from None
-        state = self.request_states.get(values.get("request", "")) or LocalRequestState(session)
+        state = self._find_request_state(values) or LocalRequestState(session)
         if self.waiting.pop(effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was refused
         return ServerResponse(state.mask(response.message), b"")
@@ -225,17 +217,17 @@ class McpUndoer:
         if self._needs_no_undo(effect, values):
             return
         try:
-            request = build_undo_request(tool, values)
+            request = undo_plan.build_undo_request(tool, values)
         except NeedsPersonError as error:
             raise PersonNeeded(str(error)) from None
         if request is None:
             return
-        if may_restore_not_found_text(tool, values):
+        if undo_plan.may_restore_not_found_text(tool, values):
             await self._validate_old_value(tool, effect, values)
         failure = get_undo_error(tool, await self._call_tool(effect, values, request, is_write=True))
-        verification = build_verification_request(tool, values)
+        verification = undo_plan.build_verification_request(tool, values)
         if verification is not None:
-            was_restored = is_restored(tool, values, await self._call_tool(effect, values, verification))
+            was_restored = undo_plan.is_restored(tool, values, await self._call_tool(effect, values, verification))
             if was_restored:
                 # The observed state overrides the undo's own error.
                 failure = None
@@ -243,35 +235,31 @@ class McpUndoer:
                 failure = failure or f"it is done, but {verification.tool} still shows the change"
         if failure is not None:
             raise NotCompensated(f"{request.tool} said: {failure}")
-        if (state := self.request_states.get(values.get("request", ""))) is not None:
+        if (state := self._find_request_state(values)) is not None:
             state.is_undone = True
 
     async def _validate_old_value(self, tool: ToolConfig, effect: Effect, values: CallValues) -> None:
         """Raise PersonNeeded if the "old value" is just what the `before` tool returns for a nonexistent object."""
         before_arguments = fill_template(tool.before_arguments, values)
-        fake_arguments = None
-        if before_arguments is not MISSING:
-            fake_arguments = randomize_identifier(before_arguments, list(before_arguments))
-        if tool.before is not None and fake_arguments is not None:
-            response = await self._call_tool(effect, values, ToolRequest(tool.before, fake_arguments))
-            not_found_pattern = build_message_pattern(
-                get_result_text(response.result), fake_arguments, any_number=False
-            )
-            if (
-                not_found_pattern
-                and get_error_text(response) is None
-                and matches(not_found_pattern, get_result_text(values["before"]), fullmatch=True)
-            ):
-                raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
+        if tool.before is None or before_arguments is MISSING:
+            return
+        fake_arguments = not_found_patterns.randomize_identifier(before_arguments, list(before_arguments))
+        if fake_arguments is None:
+            return
+        response = await self._call_tool(effect, values, ToolRequest(tool.before, fake_arguments))
+        not_found_text = get_result_text(response.result)
+        pattern = not_found_patterns.build_message_pattern(not_found_text, fake_arguments, any_number=False)
+        old_text = get_result_text(values["before"])
+        if pattern and get_error_text(response) is None and matches(pattern, old_text, fullmatch=True):
+            raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
     async def lookup(self, server: ServerConfig, tool: ToolConfig, effect: Effect) -> bytes | None:
         """Return the lookup's encoded result if the effect exists, or None if not. Raise if it is inconclusive."""
         assert tool.lookup is not None
         values = self._load_values(effect)
-        state = self.request_states.get(values.get("request", ""))
-        if self._needs_no_undo(effect, values) or (
-            state is not None and state.is_awaited and tool.in_doubt == "finish"
-        ):
+        state = self._find_request_state(values)
+        is_still_running = tool.in_doubt == "finish" and state is not None and state.is_awaited
+        if self._needs_no_undo(effect, values) or is_still_running:
             return None
         self._require_same_backend(server, values)
         arguments = fill_template(tool.lookup_arguments, values)
@@ -303,10 +291,9 @@ class McpUndoer:
         if (evidence := classify_by_config(tool.lookup_absent, lookup)) is not None:
             return evidence
         id_parameters = [name for name, template in tool.lookup_arguments.items() if any(iter_paths(template))]
-        fake_arguments = build_control_arguments(lookup.arguments, id_parameters[-1:])
+        fake_arguments = not_found_patterns.build_control_arguments(lookup.arguments, id_parameters[-1:])
         control = None
         if fake_arguments is not None:
-            control = LookupExchange(
-                fake_arguments, await self._call_tool(effect, values, ToolRequest(tool.lookup, fake_arguments))
-            )
+            response = await self._call_tool(effect, values, ToolRequest(tool.lookup, fake_arguments))
+            control = LookupExchange(fake_arguments, response)
         return classify_by_control(lookup, control, matches_absent_pattern=tool.lookup_absent is not None)

@@ -51,27 +51,23 @@ class UndoableCall(ProxiedCall):
         token = self._listen_for_progress(run)
         try:
             response = await self.session.request(self.request, self.line)
-            if is_task_handle(response):
-                return await self._follow_task(response, run)
-            return response
+            return await self._follow_task(response, run) if is_task_handle(response) else response
         finally:
             if self._pause_timer is not None:
                 self._pause_timer.cancel()
             self.session.on_progress.pop(token, None)
 
-    def _extend_deadline_for_input(self, run: Run, last_poll_s: float, pause_budget_s: float) -> None:
+    def _extend_deadline_for_input(self, run: Run, last_poll_s: float, budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
         if run.is_aborted:
             return
         loop = asyncio.get_running_loop()
         if self.session.is_waiting_for_client or (self._task is not None and self._task.is_waiting_for_input):
-            paused_s = min(loop.time() - last_poll_s, pause_budget_s)
+            paused_s = min(loop.time() - last_poll_s, budget_s)
             run.extend_deadline(paused_s)
-            pause_budget_s -= paused_s
+            budget_s -= paused_s
         interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
-        self._pause_timer = loop.call_later(
-            interval_s, self._extend_deadline_for_input, run, loop.time(), pause_budget_s
-        )
+        self._pause_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)
 
     def _check_decision_timeout(self, run: Run) -> None:
         """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
@@ -80,9 +76,8 @@ class UndoableCall(ProxiedCall):
         if remaining_s <= 0:
             self.send_reply(model_messages.format_undecided(self.name))
         elif not self._is_outcome_reported:
-            self._decision_timer = loop.call_later(
-                remaining_s + 0.01, self._check_decision_timeout, run
-            )  # the deadline may move meanwhile
+            # Check again just after that time, because the deadline may have moved by then.
+            self._decision_timer = loop.call_later(remaining_s + 0.01, self._check_decision_timeout, run)
 
     def _listen_for_progress(self, run: Run) -> object:
         """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
@@ -106,7 +101,7 @@ class UndoableCall(ProxiedCall):
         self.session.tasks[task.task_id] = task
         try:
             is_recorded = not self.reply.done() and await record_task(self._get_runtime().log, self.server, run, task)
-            if is_recorded and not self.reply.done():
+            if is_recorded and not self.reply.done():  # the call may have been cancelled or timed out during the write
                 self._task = task
                 self.reply.set_result(handle.line)
             else:
