@@ -33,6 +33,7 @@ def lookup(words, key="A1"):
         ("A1 not found", False, "ABSENT"),
         ("Paket fehlt", True, "ABSENT"),
         ("!busy", False, "UNKNOWN"),
+        ("Error: rate limited", False, "UNKNOWN"),
         ('{"items": []}', False, "UNKNOWN"),
         ("Parcel is missing", False, "UNKNOWN"),
         ("Parcel is late", False, "PRESENT"),

@@ -123,7 +123,8 @@ def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern:
     """Without a control, only a bare "not found" or the configured pattern proves absence."""
     if matches_absent_pattern or lookup.consists_of(_BARE_NOT_FOUND):
         return Evidence.ABSENT
-    if lookup.is_error or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
+    has_failed = lookup.is_error or matches(_FAILURE_PREFIX, lookup.text)
+    if has_failed or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
         return Evidence.UNKNOWN
     return Evidence.PRESENT
 
