@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, ca
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
-from epochfence.agents.history import missed_calls
+from epochfence.agents.history import call_descriptions, missed_reader
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, assume_known
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.nested_effects import describe_nested_effects, may_have_nested_effects
@@ -360,7 +360,7 @@ class Fence(LegacyRunMixin):
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
         calls = await self._bridge.runtime.calls_of(conversation)
-        return [missed_calls.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
+        return [call_descriptions.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
@@ -468,10 +468,10 @@ class Fence(LegacyRunMixin):
         reader = self._create_missed_reader()
         return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 
-    def _create_missed_reader(self) -> missed_calls.MissedCallsReader:
+    def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         tools = self._index_tools_by_log_name()
         site = call_sites.get_current_site()
-        return missed_calls.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
+        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 

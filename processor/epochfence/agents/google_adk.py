@@ -27,6 +27,7 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error, route_adk_tool
+from epochfence.agents.history import ordering, restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
@@ -147,7 +148,7 @@ class FencePlugin(BasePlugin):
         notice = _build_text_content("model", additions.note)
         notices = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
         wrap = partial(_wrap_content, notices=notices)
-        if history_rules.needs_bridge(map(wrap, llm_request.contents)):
+        if ordering.needs_bridge(map(wrap, llm_request.contents)):
             added.append(bridge)
         if additions.note:
             added.append(notice)
@@ -159,7 +160,7 @@ class FencePlugin(BasePlugin):
         await _notify_other_agents(current_turn_calls, context)
 
         messages = map(wrap, [*llm_request.contents, *added])
-        arranged = history_rules.arrange_messages(messages, wrap(bridge), _build_text_content)
+        arranged = ordering.arrange_messages(messages, wrap(bridge), _build_text_content)
         llm_request.contents = [_unwrap_message(message) for message in arranged]
         # Skip sub-agents: an AgentTool copies its state to the parent session.
         if current_model_call() is None:
@@ -462,7 +463,7 @@ def _prepare_agent_contents(contents: Sequence[Content], session: Session) -> li
 
 
 def _is_hidden(part: Part) -> bool:
-    is_restored_call = part.function_call is not None and history_rules.is_restored_id(part.function_call.id)
+    is_restored_call = part.function_call is not None and restored_ids.is_restored_id(part.function_call.id)
     return bool(part.thought and (is_restored_call or part.function_response))
 
 
@@ -489,8 +490,8 @@ def _wrap_content(content: Content, notices: Collection[str]) -> Message[Content
     parts = content.parts or []
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
     for part in tool_parts:
-        if part is not None and history_rules.is_restored_id(part.id):
-            return Message(history_rules.classify_restored_id(part.id), content)
+        if part is not None and restored_ids.is_restored_id(part.id):
+            return Message(restored_ids.classify_restored_id(part.id), content)
     if any(part.function_response for part in parts):
         return Message(MessageKind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""

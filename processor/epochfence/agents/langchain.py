@@ -45,16 +45,15 @@ from typing import Annotated, Any, NotRequired, TypeAlias
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import langchain_messages, recorded_result
+from epochfence.agents.history import langchain_history, langchain_replay, langgraph_runs, recorded_result
+from epochfence.agents.history.langchain_history import build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
-    ModelNodeRun,
     add_invalid_call_results,
-    build_history,
     get_messages,
-    with_bookmark,
 )
+from epochfence.agents.history.langchain_replay import ModelNodeRun
 from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import TurnIds
@@ -123,7 +122,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
     ) -> ToolOutput:
         """Run a tool call through the fence, or replay the recorded result of a restored call."""
-        if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
+        if langchain_replay.is_replayed_call(request.state, request.tool_call["id"]):
             with _ResultReplay(self._fence, request) as replay:
                 if replay.call is not None:
                     return await handler(replay.build_request())
@@ -147,7 +146,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Sync version of `awrap_tool_call`."""
-        if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
+        if langchain_replay.is_replayed_call(request.state, request.tool_call["id"]):
             with _ResultReplay(self._fence, request) as replay:
                 if replay.call is not None:
                     return handler(replay.build_request())
@@ -189,7 +188,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def _build_model_call(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
         tool_call = request.tool_call
-        langchain_messages.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
+        langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
         return ModelCall(
             partial(_build_identity, request),
             tool_call["name"],
@@ -198,8 +197,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool=tool,
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
-            turn=partial(langchain_messages.find_turn, request.state, request.runtime.config),
-            exclusive_run=langchain_messages.find_exclusive_run(request.runtime.config),
+            turn=partial(langchain_history.find_turn, request.state, request.runtime.config),
+            exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
         )
 
     # ---- model requests ----------------------------------------------------------------------------------------------
@@ -305,7 +304,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
     ) -> ModelNodeRun | None:
         """Return None if there is no history to restore and no turn to record."""
-        if langchain_messages.get_thread_id(config) is None:
+        if langgraph_runs.get_thread_id(config) is None:
             return None
         if self._restore != "nothing":
             return ModelNodeRun(self._fence, state, config, tools)
@@ -357,7 +356,7 @@ def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTh
 
 
 def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
-    if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
+    if langchain_replay.is_replayed_call(request.state, request.tool_call["id"]):
         return False
     return when is None or when(request)
 
@@ -387,7 +386,7 @@ def _bubble_up_fatal_errors() -> Iterator[None]:
 
 def _build_identity(request: ToolCallRequest) -> CallIdentity:
     """Identify a call by its thread, its model message, and its position among calls with the same id."""
-    thread_id = langchain_messages.get_thread_id(request.runtime.config)
+    thread_id = langgraph_runs.get_thread_id(request.runtime.config)
     if thread_id is None:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
     tool_call_id = request.tool_call["id"]
@@ -441,7 +440,7 @@ def _track_retries(request: ToolCallRequest) -> Iterator[None]:
 def _should_end_turn(request: ToolCallRequest) -> bool:
     if not getattr(request.tool, "return_direct", False):
         return False
-    turn = langchain_messages.find_turn(request.state, request.runtime.config)
+    turn = langchain_history.find_turn(request.state, request.runtime.config)
     return turn is not None and turn.texts() is not None
 
 
@@ -534,7 +533,7 @@ class _ResultReplay:
     def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
         self._original_request = request
         self._stack = ExitStack()
-        self.call = langchain_messages.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
+        self.call = langchain_replay.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
 
     def __enter__(self) -> "_ResultReplay":
         # Middleware may swap the real tool back in, so it must return the recorded result too.

@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import provider_messages, rules
+from epochfence.agents.history import ordering, provider_messages, rules
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import (
     CONTENT_READER,
@@ -175,7 +175,7 @@ class ToolLoop:
             tool_call_ids=tool_by_id,
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             tools=self._tools,
-            unanswered=rules.find_unanswered_calls(messages),
+            unanswered=ordering.find_unanswered_calls(messages),
             keeps_ids=False,
             turn=self._find_turn(messages),
             inserts_earlier_calls=True,
@@ -183,7 +183,7 @@ class ToolLoop:
             messages=messages,
             answers_to=None if self._has_restored else partial(_list_results, messages),
             begins_run=not self._has_restored,
-            bypassed=rules.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
+            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
         )
 
     def _has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
@@ -215,7 +215,7 @@ class ToolLoop:
             added.append(message_format.build_result(model_call.tool_call_id, text))
         # A filler assistant message, which some providers require between a tool result and a user message.
         bridge = build_text_item("assistant", rules.BRIDGE)
-        if message_format.needs_bridge and rules.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
+        if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
         if additions.note:
             added.append(build_text_item("user", additions.note))
@@ -223,7 +223,7 @@ class ToolLoop:
             added.append(message_format.build_call(AskedCall(call.tool_call_id, call.name, call.arguments)))
             added.append(message_format.build_result(call.tool_call_id, self._render_restored_result(call, additions)))
         messages = [*history.messages, *message_format.wrap_all(added)]
-        arranged = rules.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
+        arranged = ordering.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
         if added or arranged != messages:
             self._messages[:] = message_format.unwrap_all(arranged)
 

@@ -38,7 +38,7 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
-from epochfence.agents.history import recorded_result
+from epochfence.agents.history import matching, ordering, recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
@@ -144,7 +144,7 @@ class FenceCapability(AbstractCapability[Any]):
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
         calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
-        return any(history_rules.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
+        return any(matching.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
@@ -580,7 +580,7 @@ def _add_notice(index: int, notice: str, messages: list[ModelMessage], request_c
     assert isinstance(old, ModelRequest)
     parts = [Message[Any](_classify_part(part), part) for part in old.parts]
     parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
-    new = replace(old, parts=[_unwrap_part(part) for part in history_rules.arrange_messages(parts, parts[-1])])
+    new = replace(old, parts=[_unwrap_part(part) for part in ordering.arrange_messages(parts, parts[-1])])
     _replace_message(index, new, messages, request_context)
 
 

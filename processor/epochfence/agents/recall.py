@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import missed_calls
+from epochfence.agents.history import call_descriptions
 from epochfence.agents.scope.call_sites import current_conversation
 from epochfence.calls.conversations import attach_parent_undo
 
@@ -63,8 +63,8 @@ async def _fetch_call_details(fence: Fence, conversation: str | None, mark: str)
     if conversation is None:
         return "This request belongs to no conversation."
     runtime = fence._bridge.runtime
-    call = missed_calls.find_by_tag(await runtime.calls_of(conversation), mark)
+    call = call_descriptions.find_by_tag(await runtime.calls_of(conversation), mark)
     if call is None:
         return "This conversation has no call with this mark."
     call_with_undo = await attach_parent_undo(runtime.log, call)
-    return missed_calls.format_recalled_call(call_with_undo, fence._index_tools_by_log_name())
+    return call_descriptions.format_recalled_call(call_with_undo, fence._index_tools_by_log_name())

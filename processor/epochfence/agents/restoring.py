@@ -2,7 +2,7 @@
 
 After a crash or a fork, the history may be missing a booking that exists. After an undo, it shows one that no longer
 does. Before each model request, an adapter describes its messages as a `History` and calls `restored` to learn what to
-add; `history.rules` determines where. `rollback_to` does the reverse (a *rewind*): it undoes calls to match a history.
+add; `history.ordering` says where. `rollback_to` does the reverse (a *rewind*): it undoes calls to match a history.
 
 A *bookmark* is the position in the conversation up to which a history is known to be current. In public names, an
 "answer" is a tool result, and a "note" is a notice from the fence to the model.
@@ -18,15 +18,10 @@ from itertools import count
 from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
+from epochfence.agents.history import matching, notice_lines, restored_ids
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.missed_calls import (
-    Audience,
-    ListedCall,
-    Missed,
-    MissedCall,
-    MissedCallsReader,
-    PendingUpdate,
-)
+from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, PendingUpdate
+from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import ResultGetter
 from epochfence.agents.history.rewind_position import RetainedHistory
@@ -68,7 +63,7 @@ class History:
     - `tool_call_ids`: all ids in the history. Providers reject duplicates.
     - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
     - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
-    - `keeps_ids`: if False, every restored call gets a new id that `history_rules.is_restored_id` recognizes.
+    - `keeps_ids`: if False, every restored call gets a new id that `restored_ids.is_restored_id` recognizes.
     - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
     - `turn`: the result of `turn_of`. It lets notices point out that a call belongs to an earlier turn.
     - `inserts_earlier_calls`: also return such calls in `Restored.calls`, for insertion before the user's message.
@@ -357,8 +352,8 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         Calls from earlier turns always get a notice too, since trimming may drop everything before the user's message.
         """
         if call.is_earlier:
-            call = replace(call, note=history_rules.format_earlier_turn_line(call.note))
-            new_id = new_id and history_rules.to_earlier_turn_id(new_id)
+            call = replace(call, note=notice_lines.format_earlier_turn_line(call.note))
+            new_id = new_id and restored_ids.to_earlier_turn_id(new_id)
         if new_id is None or restore != "calls" or not _can_insert_call(history, call):
             sentences.append((existing_id, call.note))
             return
@@ -380,8 +375,8 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
 
     for update in missed.news:
         tool_call_id = _find_id_in_history(update, history)
-        success_id = history_rules.make_success_id(update.call_id)
-        is_restored = not used_ids.isdisjoint([success_id, history_rules.to_earlier_turn_id(success_id)])
+        success_id = restored_ids.make_success_id(update.call_id)
+        is_restored = not used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
         is_relevant = _needs_update(update, history_text, has_call=tool_call_id is not None)
         if not is_relevant or _is_already_reported(update.note, history_text):
             continue
@@ -393,7 +388,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
     shifted_tools = {call.name for call in additions.calls if call.is_earlier}
     visible_calls = history.list_calls() if sentences else ()
     calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
-    lines = [history_rules.prefix_call_reference(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
+    lines = [notice_lines.prefix_call_reference(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
     return _add_earlier_attempts(additions.with_lines(lines), missed.of_earlier_tries, history, restore)
 
 
@@ -404,16 +399,16 @@ def _add_earlier_attempts(
 
     In an append-only store they appear before that message, where they would not look like a response to it.
     """
-    restored_ids = {call.call_id for call in additions.calls}
+    restored_call_ids = {call.call_id for call in additions.calls}
     copies = []
     lines = []
     for call in calls:
-        if call.call_id in restored_ids or call.note in additions.note:
+        if call.call_id in restored_call_ids or call.note in additions.note:
             continue
         existing_id = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
-        lines.append(history_rules.format_earlier_attempt_line(existing_id, call.note))
+        lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.note))
         if restore == "calls" and _is_callable_by_model(history, call):
-            ids = (history_rules.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
+            ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
             new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
             copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
     return replace(additions, calls=[*copies, *additions.calls]).with_lines(lines)
@@ -424,7 +419,7 @@ def _has_success(history: History, call: MissedCall) -> bool:
 
 
 def _is_already_reported(sentence: str, history_text: str) -> bool:
-    return sentence in history_text or history_rules.format_earlier_turn_line(sentence) in history_text
+    return sentence in history_text or notice_lines.format_earlier_turn_line(sentence) in history_text
 
 
 def _can_insert_call(history: History, call: MissedCall) -> bool:
@@ -437,22 +432,22 @@ def _is_callable_by_model(history: History, call: MissedCall) -> bool:
 
 
 def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
-    return history_rules.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
+    return matching.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
 
 
 def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
     """Return an unused tool_call_id, or None if the call was already restored and can only get a notice."""
-    if any(new_id in used_ids for new_id in history_rules.list_restored_ids(call.call_id)):
+    if any(new_id in used_ids for new_id in restored_ids.list_restored_ids(call.call_id)):
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
     if call.error is None:
-        return history_rules.make_success_id(call.call_id)
-    return history_rules.make_restored_id(call.call_id)
+        return restored_ids.make_success_id(call.call_id)
+    return restored_ids.make_restored_id(call.call_id)
 
 
 def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
-    ids = (*history_rules.list_restored_ids(update.call_id), update.tool_call_id)
+    ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
     return next((tool_call_id for tool_call_id in ids if tool_call_id in history.tool_call_ids), None)
 
 

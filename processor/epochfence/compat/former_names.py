@@ -9,8 +9,8 @@ from types import ModuleType
 FORMER_NAMES = {
     "agents.decorator": "tool_of=find_fenced_tool",
     "agents.fenced_call": "running_loop=find_running_loop",
-    "agents.history.missed_calls": """News=PendingUpdate Path=CallPath knows_all=assume_known
-        listed=to_listed_call recalled=format_recalled_call with_mark=find_by_tag""",
+    "agents.history.call_descriptions": "listed=to_listed_call recalled=format_recalled_call with_mark=find_by_tag",
+    "agents.history.missed_calls": "News=PendingUpdate Path=CallPath knows_all=assume_known",
     "agents.history.model_messages": """Given=NotDoneOutcome answer_lost=build_result_lost_error
         end_of_call=describe_completion given_up=build_aborted_error made_again=describe_retried_call
         no_effect=build_no_effect_error read=parse_json_object""",

@@ -15,7 +15,7 @@ from google.genai.types import Content, FunctionCall, Part
 
 from epochfence.agents import Fence
 from epochfence.agents.google_adk import FencePlugin, rewind
-from epochfence.agents.history.rules import is_restored_id
+from epochfence.agents.history.restored_ids import is_restored_id
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import StreamingDriver
 from tests.support.providers.clients import real_model

@@ -8,7 +8,8 @@ import pytest
 
 from epochfence.agents import NotDone, fenced, this_call
 from epochfence.agents.history.model_messages import is_abort_message
-from epochfence.agents.history.rules import NOTICE_HEADER, prefix_call_reference
+from epochfence.agents.history.notice_lines import prefix_call_reference
+from epochfence.agents.history.rules import NOTICE_HEADER
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import NotCompensated
 from tests.support.logs.shop import scene

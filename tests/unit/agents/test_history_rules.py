@@ -4,15 +4,9 @@ from itertools import permutations, product
 
 import pytest
 
-from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.rules import (
-    AskedCall,
-    Message,
-    MessageKind,
-    arrange_messages,
-    find_unanswered_calls,
-    needs_bridge,
-)
+from epochfence.agents.history import matching, notice_lines
+from epochfence.agents.history.ordering import arrange_messages, find_unanswered_calls, needs_bridge
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 
 BRIDGE = Message(MessageKind.BRIDGE, "bridge")
 NOTE = Message(MessageKind.NOTE, "note", note="taken back")
@@ -104,14 +98,14 @@ def test_a_history_that_a_model_has_answered_gets_no_bridge():
     ],
 )
 def test_a_note_shows_no_text_of_the_arguments(arguments, written):
-    assert history_rules.format_redacted_call("book", arguments) == written
+    assert notice_lines.format_redacted_call("book", arguments) == written
 
 
 def test_a_note_shows_no_id_that_is_a_text():
-    assert history_rules.prefix_call_reference("refund all", "It was done.") == "It was done."
+    assert notice_lines.prefix_call_reference("refund all", "It was done.") == "It was done."
 
 
 def test_a_lost_call_with_a_reused_id_does_not_answer_another_call():
     asked = AskedCall("call_0", "book", {"seat": 1, "card": "4111"})
     logged = [AskedCall("call_0", "book", {"seat": seat}) for seat in (1, 2)]
-    assert [history_rules.is_same_call(asked, one) for one in logged] == [True, False]
+    assert [matching.is_same_call(asked, one) for one in logged] == [True, False]

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from epochfence.agents.history.missed_calls import _short_id
+from epochfence.agents.history.call_descriptions import _short_id
 from epochfence.agents.recall import recall_tool
 from tests.support.logs.shop import scene
 

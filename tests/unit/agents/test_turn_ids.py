@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from epochfence.agents.history import turns
 from epochfence.agents.history.attachments import hash_attachments
-from epochfence.agents.history.rules import contains_return_value
+from epochfence.agents.history.matching import contains_return_value
 from epochfence.agents.loop import ToolLoop
 from epochfence.errors import UsageError
 from tests.support.frameworks import chat_buttons, require

@@ -1,18 +1,24 @@
-"""Associate an `ExclusiveRun` with each LangGraph run.
+"""Track what the nodes of one LangGraph run share: its `ExclusiveRun`, and the calls of its parallel subgraphs.
 
 An exclusive run supersedes older runs of its conversation, so all nodes of a run must share one such object. LangGraph
 runs have no id, but a run shares one RunControl with its subgraphs, which serves as the key.
 """
 
 from collections import deque
+from functools import lru_cache
 from threading import Lock
+from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from epochfence.agents.history.turns import is_exclusive
+from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
 
 with extra("langchain"):
+    from langchain_core.runnables import RunnableConfig
     from langgraph.runtime import get_runtime
+
 
 _LOCK = Lock()
 _RUNS: WeakValueDictionary[object, ExclusiveRun] = WeakValueDictionary()
@@ -40,3 +46,49 @@ def get_or_create_run(thread: str | None, turn: str) -> ExclusiveRun | None:
             _RECENT_RUNS.append(run)
         _RUNS_BY_WRITER.setdefault(runtime.stream_writer, set()).add(run)
     return run
+
+
+def find_exclusive_run(config: RunnableConfig) -> ExclusiveRun | None:
+    options = config.get("configurable", {})
+    return get_or_create_run(get_thread_id(config), str(options["turn"])) if is_exclusive(options) else None
+
+
+def get_thread_id(config: RunnableConfig) -> str | None:
+    thread = config.get("configurable", {}).get("thread_id")
+    return None if thread is None else str(thread)
+
+
+def get_namespace(config: RunnableConfig) -> str:
+    """Return the path of the node's subgraph, or "" for the root graph."""
+    return config.get("configurable", {}).get("checkpoint_ns", "").rpartition("|")[0]
+
+
+def get_agent_key(config: RunnableConfig) -> tuple[str | None, str]:
+    return get_thread_id(config), get_namespace(config)
+
+
+class SubgraphCall(NamedTuple):
+    """A tool call of the agent whose subgraph has the path `namespace`."""
+
+    namespace: str
+    tool_call_id: str
+    tool: str
+
+
+def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
+    """Register a call so that parallel agents on the same thread do not treat it as lost."""
+    get_step_calls(config).append(SubgraphCall(get_namespace(config), tool_call_id, name))
+
+
+def get_step_calls(config: RunnableConfig) -> list[SubgraphCall]:
+    """Return the shared list of the calls that subgraphs have made so far in the root graph's current step."""
+    step = config.get("configurable", {}).get("checkpoint_map", {}).get("")
+    if get_namespace(config) and step and current_model_call() is None:
+        return _get_shared_call_list(get_thread_id(config), step)
+    return []
+
+
+@lru_cache(maxsize=4096)
+def _get_shared_call_list(thread: str | None, checkpoint_id: str) -> list[SubgraphCall]:
+    """Return one mutable list per step. The cache serves as a bounded defaultdict."""
+    return []

@@ -48,9 +48,8 @@ def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config
         for channel, value in writes:
             if channel == "messages":
                 messages = value if isinstance(value, list) else [value]
-                visible.setdefault(channel, []).extend(
-                    item for item in messages if getattr(item, "id", None) not in hidden_ids
-                )
+                shown = [message for message in messages if getattr(message, "id", None) not in hidden_ids]
+                visible.setdefault(channel, []).extend(shown)
             elif not channel.startswith(_INTERNAL_CHANNEL_PREFIXES):
                 visible[channel] = value
         # Write `visible` only once. Later calls update the same dict in place.

@@ -4,9 +4,15 @@ If `plan_trip` books a flight and then fails on the hotel, the model sees only t
 message mentions the flight, the model would retry `plan_trip` and book it twice.
 """
 
-from epochfence.agents.history.missed_calls import MissedCallsReader
+from epochfence.agents.history.call_descriptions import format_redacted, format_tag
+from epochfence.agents.history.missed_calls import CallPath
+from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, append_nested_effects
 from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.tool_options import FencedTool
+from epochfence.calls.conversations import Seen, attach_parent_undo, fetch_calls
+from epochfence.clients.outcomes import Committed, Escalated
+from epochfence.protocol.conventions.finishing import is_finishing
 
 
 def may_have_nested_effects(site: CallSite) -> bool:
@@ -21,5 +27,36 @@ async def describe_nested_effects(reader: MissedCallsReader, site: CallSite, err
     if conversation is None:
         return error
     failed_id = None if error.outcome is None else error.outcome.call_id
-    done, in_doubt = await reader.fetch_nested_effects(conversation, site.path, failed_id)
+    done, in_doubt = await _fetch_nested_effects(reader, conversation, site.path, failed_id)
     return append_nested_effects(error, site.model_calls[-1].call.name, done, in_doubt) if done or in_doubt else error
+
+
+async def _fetch_nested_effects(
+    reader: MissedCallsReader, conversation: str, path: CallPath, failed_id: str | None
+) -> tuple[list[str], list[str]]:
+    """Describe the calls nested under `path` that will not be undone. Return (succeeded, in doubt)."""
+    call_log = reader.runtime.log
+    nested = await fetch_calls(call_log, reader.agent, conversation, lambda request: request.path[: len(path)] == path)
+    done = []
+    in_doubt = []
+    for logged in nested:
+        tool = reader.tools.get(logged.call.tool)
+        is_failed_tool = logged.request.is_direct and logged.request.path == path
+        if is_failed_tool or tool is None or not logged.may_stand:
+            continue
+        call = f"{format_redacted(logged, tool)} {format_tag(logged)}"
+        if isinstance(logged.state, Committed):
+            if tool.undo is None or (await attach_parent_undo(call_log, logged)).undo is None:
+                done.append(call)
+        elif logged.call.call_id != failed_id and _may_keep_effect(logged, tool):
+            in_doubt.append(call)
+    return done, in_doubt
+
+
+def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
+    """Return whether the effect of a call without a result may never be undone.
+
+    A *finishing* call is retried to completion instead of undone, unless its parent call is undone.
+    """
+    may_be_kept = is_finishing(logged.call.labels) and logged.request.parent_id is None
+    return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)

@@ -1,7 +1,7 @@
 """Restore lost tool calls and add notices to the model input of OpenAI Agents.
 
 A call is *lost* if the log has it but the history lacks its result, as after a crash. This code runs in the framework's
-input filter, whose changes apply to one request and are not saved. So it saves each `HistoryAddition` itself, in the run's
+input filter, whose changes apply to one request and are not saved. So it saves each *addition* itself, in the run's
 session or else in a ledger (an append-only list in the log). An addition is anchored by the digest of the items before
 it, and later requests reinsert it there.
 
@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import AskedCall, MessageKind
@@ -45,7 +45,7 @@ _ALL_ITEMS = 2**31 - 1
 _MAX_CACHED_REQUESTS = 1024
 _ADDITION_RETENTION_MS = 30 * 24 * 3600 * 1000
 _FORMAT = ResponsesFormat()
-_BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
+_BRIDGE = {"role": "assistant", "content": rules.BRIDGE}
 
 
 @dataclass(frozen=True)
@@ -78,10 +78,7 @@ class RequestRestorer:
         self._conversation = conversation
         self._data = data
         self._items: list[Item] = data.model_data.input
-        if parent_call is None:
-            self._sub_agent = ""
-        else:
-            self._sub_agent = parent_call.identity().call_id
+        self._sub_agent = "" if parent_call is None else parent_call.identity().call_id
         self._session = session if parent_call is None else None
         self._prefix_digests = _hash_prefixes(self._items, self._sub_agent)
         self._last_requests = _LAST_REQUESTS.setdefault(fence, BoundedDict(_MAX_CACHED_REQUESTS))
@@ -109,11 +106,10 @@ class RequestRestorer:
         previous = self._last_requests.get(self._key, _ModelRequest())
         if self._is_incremental_input(previous):
             previous = self._drop_sent_items(previous)
-        extends_previous = (
-            previous.length < len(self._items) and self._prefix_digests[previous.length] == previous.digest
-        )
+        new_items = self._items[previous.length :]
+        extends_previous = bool(new_items) and self._prefix_digests[previous.length] == previous.digest
         is_filtered_handoff = not extends_previous and self._is_handoff_from(previous)
-        is_same_turn = is_filtered_handoff or (extends_previous and _find_turn(self._items[previous.length :]) is None)
+        is_same_turn = is_filtered_handoff or (extends_previous and _find_turn(new_items) is None)
         if is_same_turn and previous.turn is not None:
             self.turn = replace(previous.turn, is_unanswered=False)
         if self._session is None:
@@ -125,21 +121,17 @@ class RequestRestorer:
         full_input = insert_additions(self._items, additions, self._prefix_digests)
         if extends_previous:
             new_additions = [addition for addition in additions if addition not in previous.additions]
-            after_bookmark = insert_additions(
-                self._items[previous.length :], new_additions, self._prefix_digests[previous.length :]
-            )
+            after_bookmark = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
         else:
             after_bookmark = await self._load_full_history(full_input)
 
         # 2. Compare them with the log. Calls removed by a handoff's input filter are reported only in a notice.
         tools = {tool.name for tool in self._data.agent.tools}
-        history = build_history(
-            self._conversation, previous.bookmark if extends_previous else None, after_bookmark, full_input, tools
-        )
-        unread = history_rules.find_unread_result_ids(
-            _FORMAT.wrap_all(after_bookmark if extends_previous else self._items)
-        )
-        bypassed = unread.difference(invoked)
+        bookmark = previous.bookmark if extends_previous else None
+        history = build_history(self._conversation, bookmark, after_bookmark, full_input, tools)
+        recent = _FORMAT.wrap_all(after_bookmark if extends_previous else self._items)
+        # A new result whose tool was never invoked may be a user's denial.
+        bypassed = ordering.find_unread_result_ids(recent).difference(invoked)
 
         def get_results(tool_call_id: str) -> list[Any]:
             """For denials, ignore the session: it may hold another attempt's result, which the model will not see."""
@@ -155,11 +147,13 @@ class RequestRestorer:
             additions.append(HistoryAddition(self._prefix_digests[-1], added))
         self._bookmark = restored.bookmark
         self._cache_request(restored.bookmark, additions)
-        items = full_input + added
+        return self._arrange(full_input + added)
+
+    def _arrange(self, items: list[Item]) -> list[Item]:
         # Without a session, the matching calls may be stored by the provider.
         if self._session is not None:
             items = _drop_unmatched_outputs(items)
-        arranged = history_rules.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(_BRIDGE), build_text_item)
+        arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(_BRIDGE), build_text_item)
         return _FORMAT.unwrap_all(arranged)
 
     def _is_incremental_input(self, previous: _ModelRequest) -> bool:
@@ -187,17 +181,20 @@ class RequestRestorer:
         older = [addition for addition in additions if addition.history_digest != self._prefix_digests[-1]]
         if len(older) == len(additions) or self.turn is None or not self.turn.is_unanswered:
             return additions
-        await _store_addition(
-            self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [], replaces=True)
-        )
+        await self._store_addition([], replaces=True)
         return older
+
+    async def _store_addition(self, items: list[Item], *, replaces: bool = False) -> None:
+        """Append the items to the ledger, anchored at the end of the input."""
+        fence = self._fence
+        addition = HistoryAddition(self._prefix_digests[-1], items, replaces=replaces)
+        ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), self._conversation))
+        await fence._bridge.run(lambda: ledger.append(addition, keep_ms=_ADDITION_RETENTION_MS), "the conversation")
 
     def _is_handoff_from(self, previous: _ModelRequest) -> bool:
         """Infer a handoff from the agent name and user text, since a filter is not told which run it belongs to."""
-        return self._data.agent.name in previous.handoff_targets and _get_last_user_text(self._items) in (
-            None,
-            previous.user_text,
-        )
+        is_target = self._data.agent.name in previous.handoff_targets
+        return is_target and _get_last_user_text(self._items) in (None, previous.user_text)
 
     def _carry_over_notices(self, previous: _ModelRequest) -> list[HistoryAddition]:
         """Copy the run's notices to the handoff target, because a run does not reread its session."""
@@ -210,22 +207,19 @@ class RequestRestorer:
         if self._session is None:
             return full_input
         stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
-        if len(stored) >= len(self._items):
-            return stored
-        return full_input
+        return stored if len(stored) >= len(self._items) else full_input
 
     async def _store_missing_items(self, restored: Restored, full_input: list[Item]) -> list[Item]:
         calls = [*restored.in_place, *restored.calls]
-        added = _build_missing_items(
-            restored, full_input, {call.call_id: await self._render_result(call, restored) for call in calls}
-        )
+        result_by_call_id = {call.call_id: await self._render_result(call, restored) for call in calls}
+        added = _build_missing_items(restored, full_input, result_by_call_id)
         if not added:
             return added
         if self._session is not None:
             await self._session.add_items(added)
             return added
         try:
-            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], added))
+            await self._store_addition(added)
         except EntryTooLargeError:
             # Each result fit in the log on its own, so store them separately.
             for index, item in enumerate(added):
@@ -234,13 +228,13 @@ class RequestRestorer:
 
     async def _store_item(self, item: Item, restored: Restored) -> Item:
         try:
-            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [item]))
+            await self._store_addition([item])
         except EntryTooLargeError:
             calls = [call for call in (*restored.in_place, *restored.calls) if call.tool_call_id == item.get("call_id")]
             if "output" not in item or not calls:
                 raise
             item = {**item, "output": restored.left_out(calls[0])}
-            await _store_addition(self._fence, self._conversation, HistoryAddition(self._prefix_digests[-1], [item]))
+            await self._store_addition([item])
         return item
 
     async def _render_result(self, call: MissedCall, restored: Restored) -> Any:
@@ -272,18 +266,15 @@ class RequestRestorer:
         return call.answer
 
     def _cache_request(self, bookmark: str | None, additions: list[HistoryAddition]) -> None:
-        handoff_targets = {
-            getattr(handoff, "agent_name", None) or getattr(handoff, "name", "")
-            for handoff in self._data.agent.handoffs
-        }
+        handoffs = self._data.agent.handoffs  # each is a Handoff or an Agent
         self._last_requests[self._key] = _ModelRequest(
-            len(self._items),
-            self._prefix_digests[-1],
-            bookmark,
-            tuple(additions),
-            handoff_targets,
-            _get_last_user_text(self._items),
-            self.turn,
+            length=len(self._items),
+            digest=self._prefix_digests[-1],
+            bookmark=bookmark,
+            additions=tuple(additions),
+            handoff_targets={getattr(target, "agent_name", None) or getattr(target, "name", "") for target in handoffs},
+            user_text=_get_last_user_text(self._items),
+            turn=self.turn,
             sent_items=[*self._sent_items, *self._items] if self._turn_ids and not _has_calls(self._items) else (),
         )
 
@@ -299,19 +290,12 @@ async def load_additions(fence: Fence, conversation: str) -> list[HistoryAdditio
         additions: list[HistoryAddition] = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             if record.entry.replaces:
-                additions = [
-                    addition for addition in additions if addition.history_digest != record.entry.history_digest
-                ]
+                additions = [older for older in additions if older.history_digest != record.entry.history_digest]
             if record.entry.items:
                 additions.append(record.entry)
         return additions
 
     return await fence._bridge.run(read, "the conversation")
-
-
-async def _store_addition(fence: Fence, conversation: str, addition: HistoryAddition) -> None:
-    ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), conversation))
-    await fence._bridge.run(lambda: ledger.append(addition, keep_ms=_ADDITION_RETENTION_MS), "the conversation")
 
 
 def insert_additions(
@@ -345,28 +329,22 @@ def _build_missing_items(restored: Restored, full_input: list[Item], result_by_c
     messages = [_FORMAT.wrap(item) for item in full_input]
     in_place = {call.tool_call_id: result_by_call_id[call.call_id] for call in restored.in_place}
     added = []
-    for tool_call in reversed(history_rules.find_unanswered_calls(messages)):
-        added.append(
-            _build_output(tool_call, in_place.pop(tool_call.tool_call_id, history_rules.get_placeholder_result()))
-        )
-    if history_rules.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
+    for tool_call in reversed(ordering.find_unanswered_calls(messages)):
+        result = in_place.pop(tool_call.tool_call_id, rules.get_placeholder_result())
+        added.append(_build_output(tool_call, result))
+    if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
         added.append(dict(_BRIDGE))
     if restored.note:
         added.append({"role": "user", "content": restored.note})
     for call in restored.calls:
         tool_call = AskedCall(call.tool_call_id, call.name, call.arguments)
-        added += [
-            _build_call(tool_call).model_dump(exclude_unset=True),
-            _build_output(tool_call, result_by_call_id[call.call_id]),
-        ]
+        added.append(_build_call(tool_call).model_dump(exclude_unset=True))
+        added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
     return added
 
 
 def _build_call(tool_call: AskedCall) -> Any:
-    arguments = json.dumps(tool_call.arguments)
-    return ResponseFunctionToolCall(
-        type="function_call", name=tool_call.name, call_id=tool_call.tool_call_id, arguments=arguments
-    )
+    return ResponseFunctionToolCall(**_FORMAT.build_call(tool_call))
 
 
 def _build_output(tool_call: AskedCall, result: Any) -> Item:
@@ -407,9 +385,8 @@ def _get_last_user_text(items: Sequence[Item]) -> str | None:
 
 
 def build_rewind_history(conversation: str, items: Sequence[Item]) -> History:
-    return replace(
-        build_history(conversation, None, items, items), turn=_find_turn(items), messages=_FORMAT.wrap_all(items)
-    )
+    history = build_history(conversation, bookmark=None, after_bookmark=items, full_input=items)
+    return replace(history, turn=_find_turn(items), messages=_FORMAT.wrap_all(items))
 
 
 def build_history(
@@ -425,19 +402,16 @@ def build_history(
     for item in after_bookmark:
         if item.get("type") == "function_call":
             tool_by_id[item["call_id"]] = item["name"]
-        elif item.get("type") == "function_call_output" and not history_rules.is_placeholder_result(get_text(item)):
+        elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
             answered.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
-    texts = [get_text(item) for item in (*after_bookmark, *full_input) if item.get("role") != "assistant"]
-    unanswered = history_rules.find_unanswered_calls(map(_FORMAT.wrap, full_input))
-    ids = {item["call_id"] for item in calls}
     return History(
         conversation,
         bookmark,
         answered,
-        texts,
-        ids,
-        tools,
-        unanswered,
+        said=[get_text(item) for item in (*after_bookmark, *full_input) if item.get("role") != "assistant"],
+        tool_call_ids={item["call_id"] for item in calls},
+        tools=tools,
+        unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
         keeps_ids=False,
         list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
     )

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
+from epochfence.agents.history.matching import contains_return_value
 from epochfence.agents.history.model_messages import is_abort_message
-from epochfence.agents.history.rules import contains_return_value
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, parse_json_object
 from epochfence.calls.rollback import find_first_requests
 from epochfence.clients.outcomes import Committed
@@ -33,8 +33,7 @@ def select_requests_to_check(
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the model's requests from unfinished turns that have a result of unknown origin.
 
-    `site_ids`, unless None, limits the search to those model calls. An entry's "path" has one (site id, tool_call_id,
-    tool) per enclosing model call, outermost first.
+    `site_ids`, unless None, limits the search to those model calls. `path[0]` is a request's outermost model call.
     """
     end_by_turn = {
         record.entry.turn: record.number
@@ -71,9 +70,9 @@ async def fetch_overridden_ids(
 def _reflects_outcome(result: Any, state: CallState | None) -> bool:
     if state is None or has_no_effect(state) or is_abort_message(str(result)):
         return True
-    return isinstance(state, Committed) and contains_return_value(
-        result, parse_json_object(state.payload).get("returned")
-    )
+    if not isinstance(state, Committed):
+        return False
+    return contains_return_value(result, parse_json_object(state.payload).get("returned"))
 
 
 def _get_tool_call_id(request: LedgerRecord[CallRequested]) -> str:

@@ -1,7 +1,7 @@
 """Convert OpenAI and Anthropic message lists to and from `rules.Message`, without importing either SDK.
 
 An *item* is a message in the provider's format, as a dict or an SDK object. `Message` wraps it with its role and tool
-calls, so that `rules` can reorder any history. Items that need no change keep their identity.
+calls, so that `ordering` can reorder any history. Items that need no change keep their identity.
 """
 
 import json
@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar
 
-from epochfence.agents.history import rules
+from epochfence.agents.history import restored_ids, rules
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 
 _KIND_BY_ROLE = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
@@ -97,9 +97,8 @@ class ChatCompletionsFormat(MessageFormat):
         if fields.get("role") == "tool":
             return _wrap_result(item, fields["tool_call_id"])
         calls = map(_as_mapping, fields.get("tool_calls") or ())
-        return _wrap_message(
-            item, [_parse_function_call(call["id"], _as_mapping(call.get("function"))) for call in calls]
-        )
+        parsed = [_parse_function_call(call["id"], _as_mapping(call.get("function"))) for call in calls]
+        return _wrap_message(item, parsed)
 
     def build_call(self, tool_call: AskedCall) -> Any:
         function = {"name": tool_call.name, "arguments": json.dumps(tool_call.arguments)}
@@ -127,13 +126,8 @@ class ResponsesFormat(MessageFormat):
         return _wrap_message(item, [], is_part=True)
 
     def build_call(self, tool_call: AskedCall) -> Any:
-        arguments = json.dumps(tool_call.arguments)
-        return {
-            "type": "function_call",
-            "call_id": tool_call.tool_call_id,
-            "name": tool_call.name,
-            "arguments": arguments,
-        }
+        tool_call_id, name, arguments = tool_call
+        return {"type": "function_call", "call_id": tool_call_id, "name": name, "arguments": json.dumps(arguments)}
 
     def build_result(self, tool_call_id: str, content: Any) -> Any:
         return {"type": "function_call_output", "call_id": tool_call_id, "output": content}
@@ -166,13 +160,9 @@ class AnthropicFormat(MessageFormat):
         return _wrap_message(item, [AskedCall(use["id"], use["name"], use["input"]) for use in uses])
 
     def build_call(self, tool_call: AskedCall) -> Any:
-        use = {
-            "type": "tool_use",
-            "id": tool_call.tool_call_id,
-            "name": tool_call.name,
-            "input": dict(tool_call.arguments),
-        }
-        return {"role": "assistant", "content": [use]}
+        tool_call_id, name, arguments = tool_call
+        block = {"type": "tool_use", "id": tool_call_id, "name": name, "input": dict(arguments)}
+        return {"role": "assistant", "content": [block]}
 
     def build_result(self, tool_call_id: str, content: Any) -> Any:
         return {"type": "tool_result", "tool_use_id": tool_call_id, "content": content}
@@ -204,13 +194,14 @@ def _parse_function_call(tool_call_id: str, function: Mapping[str, Any]) -> Aske
 
 
 def _wrap_result(item: Any, tool_call_id: str) -> Message[Any]:
-    kind = rules.classify_restored_id(tool_call_id) if rules.is_restored_id(tool_call_id) else MessageKind.ANSWER
+    is_restored = restored_ids.is_restored_id(tool_call_id)
+    kind = restored_ids.classify_restored_id(tool_call_id) if is_restored else MessageKind.ANSWER
     return Message(kind, item, answers=tool_call_id or "")
 
 
 def _wrap_message(item: Any, calls: list[AskedCall], *, is_part: bool = False) -> Message[Any]:
-    if calls and rules.is_restored_id(calls[0].tool_call_id):
-        return Message(rules.classify_restored_id(calls[0].tool_call_id), item, calls)
+    if calls and restored_ids.is_restored_id(calls[0].tool_call_id):
+        return Message(restored_ids.classify_restored_id(calls[0].tool_call_id), item, calls)
     if calls:
         return Message(MessageKind.MODEL, item, calls, is_part=is_part)
     fields = _as_mapping(item)

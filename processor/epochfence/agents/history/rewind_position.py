@@ -8,9 +8,12 @@ only. So its last *exchange* (a user message and the response) is located by the
 2. the ids of its tool calls
 3. its *key*, the digest of all user messages so far
 
-Each finished turn leaves a `TurnReceipt` with its key, a digest of its reply, and its *base*: the key of the history it
+Each finished turn leaves a *receipt* with its key, a digest of its reply, and its *base*: the key of the history it
 started from. Positions are entry numbers in the ledger. If no position matches, or the matches would undo different
 calls, the end is unknown.
+
+Example: "Book seat 12" led to entry 1 and "Add a meal" to entry 2. The user edits the second message, and only the text
+of the first exchange is kept. Its key matches the first receipt, so the history ends at 1 and the meal is undone.
 """
 
 from bisect import bisect_left, bisect_right
@@ -20,7 +23,8 @@ from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
-from epochfence.agents.history.rules import Message, MessageKind, list_restored_ids
+from epochfence.agents.history.restored_ids import list_restored_ids
+from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.text_turns import Exchange, TextTurn, digests_conflict
 from epochfence.protocol.conventions.ledgers import TurnReceipt
 
@@ -95,6 +99,9 @@ class _LoggedTurn:
     def reply(self) -> str:
         return self.receipt.reply if self.receipt else ""
 
+    def has_other_attachments(self, exchange: Exchange) -> bool:
+        return self.receipt is not None and digests_conflict(self.receipt.attachments, exchange.attachments)
+
     def has_same_user_text(self, exchange: Exchange) -> bool:
         return self.receipt is not None and self.receipt.text == exchange.text
 
@@ -103,9 +110,9 @@ def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int |
     """Return the position of the last ledger entry that the history covers, or None if it is unknown."""
     bookmark_position = history.bookmark_position or 0
     unseen = [call for call in log.calls if call.position > bookmark_position]
-    lower_bound = _find_last_matched_position(
-        unseen, history.result_counts | _count_completed_calls(history.dialogue), bookmark_position
-    )
+    # The history reaches at least as far as the last call that it contains.
+    call_counts = history.result_counts | _count_completed_calls(history.dialogue)
+    lower_bound = _find_last_matched_position(unseen, call_counts, bookmark_position)
     if lower_bound >= max(log.effect_positions, default=0) or _is_lower_bound_exact(history):
         return lower_bound
     if log.has_declared_turns:
@@ -125,6 +132,7 @@ def _is_lower_bound_exact(history: RetainedHistory) -> bool:
 
 
 def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
+    """Return where the history would end in each logged turn that could be its last exchange."""
     turns = [turn for turn in _reconstruct_turns(log) if turn.end >= lower_bound]
     # Only instructions remain. They may hold a summary, so any turn that started without a base could be next.
     if history.turn is None and not history.dialogue:
@@ -142,17 +150,13 @@ def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lowe
         return [lower_bound] if is_confirmed and not call_matches else []
 
     if history.ends_mid_turn:
-        return [
-            _find_last_matched_position(turn.calls, _count_completed_calls(messages), turn.start) for turn in matches
-        ]
+        completed = _count_completed_calls(messages)
+        return [_find_last_matched_position(turn.calls, completed, turn.start) for turn in matches]
     ends = [turn.end for turn in matches]
     # If the reply differs, the turn's other calls may belong to another attempt, so offer both positions.
     if call_matches:
-        ends += [
-            _find_last_matched_position(turn.calls, requested, turn.start)
-            for turn in matches
-            if turn.reply != exchange.reply
-        ]
+        with_other_reply = [turn for turn in matches if turn.reply != exchange.reply]
+        ends += [_find_last_matched_position(turn.calls, requested, turn.start) for turn in with_other_reply]
     return ends
 
 
@@ -173,11 +177,7 @@ def _match_by_text(
     if history.turn is None:
         return []
     exchange = history.turn.last_retained
-    candidates = [
-        turn
-        for turn in candidates
-        if not (turn.receipt and digests_conflict(turn.receipt.attachments, exchange.attachments))
-    ]
+    candidates = [turn for turn in candidates if not turn.has_other_attachments(exchange)]
     matches = [turn for turn in candidates if turn.key == exchange.key or _started_from(turn.next_turn, history.turn)]
     if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
         return matches
@@ -217,10 +217,10 @@ def _has_no_later_calls(
     # A call from one of those turns would carry the turn's key, and the caller found no such match.
     if not log.receipts:
         keys = {None, turn.request.key, *(exchange.key for exchange in turn.answered)}
-        is_reused = any(
-            call.tool_call_key in history.result_counts for call in log.calls if call.position > lower_bound
-        )
+        later_calls = [call for call in log.calls if call.position > lower_bound]
+        is_reused = any(call.tool_call_key in history.result_counts for call in later_calls)
         return not is_reused and all(call.turn_key in keys for call in log.calls if call.position <= lower_bound)
+    # Every turn that resembles the last exchange must be free of calls, and end before the next effect.
     last_exchange = turn.last_retained
     same_reply = [logged for logged in candidates if logged.reply and logged.reply == last_exchange.reply]
     similar = [logged for logged in same_reply if logged.has_same_user_text(last_exchange)] or same_reply
@@ -237,7 +237,8 @@ def _find_last_matched_position(calls: Iterable[LoggedCall], call_counts: Counte
     matched_ids = set()
     position = default
     for call in calls:
-        restored_keys = [(restored_id, call.tool_call_key[1]) for restored_id in list_restored_ids(call.call_id)]
+        _, tool = call.tool_call_key
+        restored_keys = [(restored_id, tool) for restored_id in list_restored_ids(call.call_id)]
         key = next((key for key in (*restored_keys, call.tool_call_key) if remaining[key]), None)
         if key is not None and call.model_call_id not in matched_ids:
             remaining[key] -= 1
@@ -260,9 +261,9 @@ def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCall
         if message.calls:
             pending.update(_count_requested_calls([message]))
             continue
-        for key in list(pending):
-            if message.answers in (None, key[0]):
-                completed[key] += pending.pop(key)
+        for tool_call_id, tool in list(pending):
+            if message.answers in (None, tool_call_id):
+                completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed
 
 
@@ -276,6 +277,7 @@ def _reconstruct_turns(log: LoggedConversation) -> list[_LoggedTurn]:
     """Group calls and receipts into turns. The first turn is an empty sentinel for the conversation's start."""
     receipts = sorted(log.receipts, key=lambda pair: pair[0])
     ends = [end for end, _ in receipts]
+    # The extra list takes the calls after the last receipt.
     calls_per_receipt: list[list[LoggedCall]] = [[] for _ in range(len(ends) + 1)]
     for call in log.calls:
         calls_per_receipt[bisect_left(ends, call.position)].append(call)

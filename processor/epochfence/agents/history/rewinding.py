@@ -1,13 +1,13 @@
 """Find the point to rewind a conversation to, given the messages that the application keeps.
 
 A rewind undoes all calls after that point, as when a user edits a message. This module loads the conversation's ledger
-and its receipts (digests of finished turns); `placement` does the matching.
+and its receipts (digests of finished turns); `rewind_position` does the matching.
 """
 
 from collections.abc import Iterable
 from dataclasses import replace
 
-from epochfence.agents.history.missed_calls import MissedCallsReader
+from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.rewind_position import LoggedCall, LoggedConversation, RetainedHistory, find_history_end
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import LedgerRecord
@@ -60,12 +60,10 @@ def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], age
     calls: dict[tuple[str, str], LoggedCall] = {}
     for record in entries:
         entry = record.entry
-        if (
-            isinstance(entry, CallRequested | CallReported)
-            and entry.agent == agent
-            and entry.metadata
-            and (request := RequestView(entry.metadata)).path
-        ):
+        if not isinstance(entry, CallRequested | CallReported) or entry.agent != agent or not entry.metadata:
+            continue
+        request = RequestView(entry.metadata)
+        if request.path:
             site_id, tool_call_id, name = request.path[0]
             call = LoggedCall(
                 position=record.number,

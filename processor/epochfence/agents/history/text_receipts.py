@@ -1,6 +1,6 @@
 """Read and write turn receipts, for applications that supply no turn ids.
 
-A `TurnReceipt` records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
+A receipt records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
 the conversation's ledger. Matching a history against the receipts recovers that bookmark even if the application stores
 only text. `text_turns` has the matching rules.
 """
@@ -97,13 +97,8 @@ class TextReceipts:
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the requests whose turns are known to have no receipt."""
         recent = await self._read_newest_first()
-        end_by_turn = {
-            receipt.turn: count_seen_entries(receipt.end_bookmark, head)
-            for receipt in reversed(recent)
-            if receipt.bookmark
-        }
+        finished = [receipt for receipt in reversed(recent) if receipt.bookmark]
+        end_by_turn = {receipt.turn: count_seen_entries(receipt.end_bookmark, head) for receipt in finished}
         # Requests before the oldest receipt read may have receipts beyond the limit, so exclude them.
         cutoff = count_seen_entries(recent[-1].end_bookmark, head) if len(recent) == _MAX_RECEIPTS else 0
-        return [
-            request for request in requests if request.number > end_by_turn.get(request.entry.turn_digest or "", cutoff)
-        ]
+        return [call for call in requests if call.number > end_by_turn.get(call.entry.turn_digest or "", cutoff)]

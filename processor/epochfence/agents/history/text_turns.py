@@ -4,7 +4,7 @@ A turn is a user message and everything up to the model's final reply. Its *key*
 far, and its *base* is the last answered exchange before it. After "Book seat 12", "Done", "Add a meal", the key covers
 both user messages and the base is the booking exchange.
 
-A finished turn leaves a `TurnReceipt` in the log with these digests and a *bookmark*, a cursor past the calls that the
+A finished turn leaves a *receipt* in the log with these digests and a *bookmark*, a cursor past the calls that the
 model has seen. The receipt is written before the application saves the turn, so a crash can still lose the turn. A
 receipt is therefore trusted only if the history confirms it:
 
@@ -130,23 +130,19 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
     if not starts:
         return None
     ends = dict(pairwise([*starts, len(messages)]))
-    text_digests = {
-        start: _digest(content.text(messages[start].item).partition(NOTICE_HEADER)[0].strip()) for start in starts
-    }
+    text_digests = {start: _digest_user_text(content.text(messages[start].item)) for start in starts}
     keys = {starts[0]: text_digests[starts[0]]}
 
     @cache
     def exchange_at(start: int) -> Exchange:
         reply, tool_call_id = _find_response(messages[start + 1 : ends[start]])
-        reply_digest = "" if reply is None else _digest_or_empty(content.text(reply.item))
-        message_id = content.id(messages[start].item) or ""
         return Exchange(
-            keys[start],
-            text_digests[start],
-            reply_digest,
-            _digest_or_empty(tool_call_id),
-            attachments_at(start),
-            message_id,
+            key=keys[start],
+            text=text_digests[start],
+            reply="" if reply is None else _digest_or_empty(content.text(reply.item)),
+            message_id=content.id(messages[start].item) or "",
+            tool_call=_digest_or_empty(tool_call_id),
+            attachments=attachments_at(start),
         )
 
     def attachments_at(start: int) -> str:
@@ -155,11 +151,10 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
     answered = []
     previous = None
     for prior_start, start in pairwise(starts):
+        has_same_text = text_digests[prior_start] == text_digests[start]
         if MessageKind.MODEL in kinds[prior_start:start]:
             answered.append(prior_start)
-        elif text_digests[prior_start] == text_digests[start] and not digests_conflict(
-            attachments_at(prior_start), attachments_at(start)
-        ):
+        elif has_same_text and not digests_conflict(attachments_at(prior_start), attachments_at(start)):
             # Resending an unanswered message does not start a new turn.
             keys[start] = keys[prior_start]
             continue
@@ -200,7 +195,8 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
             if digests_conflict(receipt.attachments, exchange.attachments):
                 continue
             is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)
-            if not is_replaced and receipt.base not in (turn.base.key, exchange.key):
+            may_be_lost = receipt.base in (turn.base.key, exchange.key)
+            if not is_replaced and not may_be_lost:
                 return receipt
     return None
 
@@ -246,9 +242,8 @@ def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: 
         (last_exchange.tool_call, earlier.tool_call, later.tool_call),
         (last_exchange.attachments, earlier.attachments, later.attachments),
     ]
-    return last_exchange.text == earlier.text and any(
-        actual and new and actual == old != new for actual, old, new in digests
-    )
+    rules_out_later = any(actual == old and digests_conflict(actual, new) for actual, old, new in digests)
+    return last_exchange.text == earlier.text and rules_out_later
 
 
 def is_from_earlier_turn(
@@ -267,6 +262,11 @@ def digests_conflict(first: str, second: str) -> bool:
 
 def _digest(text: str) -> str:
     return sha256(text.encode(errors="replace")).hexdigest()
+
+
+def _digest_user_text(text: str) -> str:
+    without_notice, _, _ = text.partition(NOTICE_HEADER)
+    return _digest(without_notice.strip())
 
 
 def _digest_or_empty(text: object) -> str:

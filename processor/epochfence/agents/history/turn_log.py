@@ -94,7 +94,7 @@ class TurnLog:
             head, start = await asyncio.gather(self.begin(), self.receipts.find_bookmark())
             return head, start
         head = await self.begin()
-        if head is None or head.count == 1:
+        if head is None or head.count == 1:  # the only entry is this turn's mark
             return head, None
         return head, await self._find_stored_turn_bookmark(head) or await self.receipts.find_bookmark()
 
@@ -115,9 +115,8 @@ class TurnLog:
                     rolled_back.add(entry.call_id)
                 if not isinstance(entry, TurnMark) or entry.agent != self._agent:
                     continue
-                has_other_turns |= (
-                    entry.is_declared and entry.turn != current_turn and entry.previous_turn != target_turn
-                )
+                if entry.is_declared and entry.turn != current_turn and entry.previous_turn != target_turn:
+                    has_other_turns = True
                 if entry.turn != target_turn:
                     continue
                 self._rolled_back_by_turn[entry.turn] = set(rolled_back)

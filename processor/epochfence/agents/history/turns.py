@@ -77,12 +77,9 @@ class TurnIds:
             raise UsageError("exclusive needs turn, the id of the present turn")
         if turn is None:
             return None
-        return cls(
-            validate_turn_id("turn", turn),
-            None if after is None else validate_turn_id("after", after),
-            is_declared=True,
-            run=run,
-        )
+        turn_id = validate_turn_id("turn", turn)
+        after_id = None if after is None else validate_turn_id("after", after)
+        return cls(turn_id, after_id, is_declared=True, run=run)
 
     @classmethod
     def of_run(
@@ -158,6 +155,7 @@ def find_current_turn(
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
             get_text_turn = cache(partial(build_text_turn, messages, content))
-            return Turn(ids, MessageKind.MODEL not in later_kinds, get_text_turn, MessageKind.RESTORED in later_kinds)
+            is_unanswered = MessageKind.MODEL not in later_kinds
+            return Turn(ids, is_unanswered, get_text_turn, has_restored_calls=MessageKind.RESTORED in later_kinds)
         later_kinds.add(message.kind)
     return Turn(ids) if ids is not None and ids.is_declared else None

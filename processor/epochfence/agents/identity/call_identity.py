@@ -48,7 +48,7 @@ def resolve_identity(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
         )
-    comparison = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
+    matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:
         if site is None:
             raise UsageError(
@@ -56,8 +56,8 @@ def resolve_identity(
                 "starts needs epochfence.agents.carry(function)"
             )
         if model_call is None:
-            return _identify_by_step(fence, arguments, site.step, comparison)
-        return _identify_by_model_call(arguments, site, model_call, comparison)
+            return _identify_by_step(fence, arguments, site.step, matcher)
+        return _identify_by_model_call(arguments, site, model_call, matcher)
     except UsageError as error:
         raise UsageError(
             f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
@@ -71,7 +71,7 @@ def get_call_fingerprint(arguments: CallArguments) -> str:
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, site: CallSite, call: ModelCall, comparison: CallMatcher
+    arguments: CallArguments, site: CallSite, call: ModelCall, matcher: CallMatcher
 ) -> Identity:
     call_id = site.apply_salt(call.identity()).call_id
     legacy_ids = []
@@ -82,15 +82,15 @@ def _identify_by_model_call(
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
         call_id,
-        is_same=comparison.is_same,
+        is_same=matcher.is_same,
         changed_id=changed_id,
         earlier=legacy_ids,
-        doubt_about=comparison.get_ambiguity_error,
+        doubt_about=matcher.get_ambiguity_error,
     )
 
 
 def _identify_by_step(
-    fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, comparison: CallMatcher
+    fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, matcher: CallMatcher
 ) -> Identity:
     slots = step.get_slots(fence)
     fingerprint = get_call_fingerprint(arguments)
@@ -103,17 +103,16 @@ def _identify_by_step(
             RepeatedCallWarning,
             stacklevel=_find_stacklevel(),
         )
-    return StepIdentity(slots, fingerprint, comparison.is_same, comparison.get_ambiguity_error)
+    return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
-def _require_same_instance(arguments: CallArguments, first_instance: object) -> None:
+def _require_same_instance(arguments: CallArguments, first: object) -> None:
     """Raise UsageError if an identical method call in this step may have been made on a different instance."""
-    if first_instance is arguments.instance:
+    if first is arguments.instance:
         return
-    is_ambiguous = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY)) or get_identifying_attributes(
-        first_instance
-    ) != get_identifying_attributes(arguments.instance)
-    if is_ambiguous and (first_instance == arguments.instance) is not True:
+    has_digest_tag = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
+    may_differ = has_digest_tag or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
+    if may_differ and (first == arguments.instance) is not True:
         raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
 
 

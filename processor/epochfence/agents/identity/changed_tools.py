@@ -88,10 +88,8 @@ class CallMatcher:
         verdict = self._match(call)
         if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
-        message = (
-            f"{self._arguments.tool.name} was not called, and must not be tried again. An earlier try of this step made"
-        )
-        message += f" a call that may be this one ({call.call_id}): {verdict.value}"
+        message = f"{self._arguments.tool.name} was not called, and must not be tried again. "
+        message += f"An earlier try of this step made a call that may be this one ({call.call_id}): {verdict.value}"
         if verdict is CallMatch.INSTANCE_UNKNOWN:
             return UsageError(message)
         return ToolChangedError(message, call.call_id)
@@ -130,11 +128,7 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments, is_
             yield from find_differing_keys(current_form or {}, logged_form or {})
         elif not _are_equivalent(arguments, name, current_form, logged_form):
             yield name
-    if (
-        is_code_same
-        and arguments.hidden_names
-        and current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY)
-    ):
+    if is_code_same and arguments.hidden_names and _secrets_differ(current, logged):
         yield " or ".join(arguments.hidden_names)  # they share one digest
 
 
@@ -166,59 +160,46 @@ def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
     current = arguments.stored
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
-    if (
-        _is_equal(arguments, logged)
-        or _has_equal_raw_arguments(arguments, logged)
-        or is_equal_in_0_2_0(arguments, logged, call)
-    ):
+    is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
+    if is_equal or _has_equal_raw_arguments(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
         return CallMatch.SAME
     is_code_same = logged.signature == current.signature
-    diffs = {
-        *_diff_arguments(arguments, logged, is_code_same),
-        *_diff_secrets(current, logged, is_code_same),
-    } - _HARMLESS_DIFFERENCES
+    diffs = set(_diff_arguments(arguments, logged, is_code_same)) - _HARMLESS_DIFFERENCES
     may_be_renamed = not is_code_same and logged.explicit != current.explicit and _has_equal_values(current, logged)
     if Difference.VALUE_CHANGED in diffs and not may_be_renamed:
         return CallMatch.DIFFERENT
     # The arguments prove no difference. For a method, the instance may still differ.
-    instance_tags = logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY)
-    if instance_tags[0] == instance_tags[1]:
-        if diffs:
-            return CallMatch.TOOL_CHANGED
-        return CallMatch.SAME
-    if instance_tags[0] is not None and any(map(is_digest_tag, instance_tags)):
+    logged_tag, current_tag = logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY)
+    if logged_tag == current_tag:
+        return CallMatch.TOOL_CHANGED if diffs else CallMatch.SAME
+    if logged_tag is not None and (is_digest_tag(logged_tag) or is_digest_tag(current_tag)):
         return CallMatch.INSTANCE_UNKNOWN
-    if not is_code_same and parse_instance_id(instance_tags[0]) == parse_instance_id(instance_tags[1]):
+    if not is_code_same and parse_instance_id(logged_tag) == parse_instance_id(current_tag):
         return CallMatch.TOOL_CHANGED  # the class of the object may have a new name
     return CallMatch.DIFFERENT
 
 
-def _is_equal(arguments: CallArguments, logged: StoredArguments) -> bool:
-    return fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
+def _secrets_differ(current: StoredArguments, logged: StoredArguments) -> bool:
+    return current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY)
 
 
 def _has_equal_raw_arguments(arguments: CallArguments, logged: StoredArguments) -> bool:
     current = arguments.stored
-    if arguments.model_arguments is None or logged.digests.get(UNLOGGED_KEY) != current.digests.get(UNLOGGED_KEY):
+    if arguments.model_arguments is None or _secrets_differ(current, logged):
         return False
-    if (
-        MODEL_ARGUMENTS_KEY in current.digests
-        and logged.digests.get(MODEL_ARGUMENTS_KEY) == current.digests[MODEL_ARGUMENTS_KEY]
-    ):
+    digest = current.digests.get(MODEL_ARGUMENTS_KEY)
+    if digest is not None and digest == logged.digests.get(MODEL_ARGUMENTS_KEY):
         return True
     if logged.model_digest:
         return logged.model_digest == arguments.model_digest
     return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
 
 
-def _diff_secrets(current: StoredArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
-    if current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY):
-        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # a digest also covers the names
-
-
 def _diff_arguments(arguments: CallArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
     for name in arguments.stored.explicit.keys() | logged.explicit.keys():
         yield from _diff_parameter(arguments, logged, name, is_code_same)
+    if _secrets_differ(arguments.stored, logged):
+        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # a digest also covers the names
 
 
 def _diff_parameter(
@@ -226,9 +207,8 @@ def _diff_parameter(
 ) -> set[Difference]:
     current = arguments.stored
     defaults = arguments.tool.defaults
-    uses_default = name in defaults and (
-        name not in current.explicit or to_json_value(defaults[name]) == current.explicit[name]
-    )
+    is_omitted = name not in current.explicit
+    uses_default = name in defaults and (is_omitted or to_json_value(defaults[name]) == current.explicit[name])
     if name not in logged.explicit and uses_default:
         return set()
     if name not in logged.json_values or name not in current.json_values:
@@ -236,7 +216,7 @@ def _diff_parameter(
     diffs = _diff_value(arguments, logged, name, is_code_same)
     if Difference.VALUE_CHANGED in diffs and _is_explained_by_validation(arguments, logged.json_values[name], name):
         return {Difference.TYPE_CHANGED}
-    if Difference.VALUE_CHANGED in diffs and name not in current.explicit and not is_code_same:
+    if Difference.VALUE_CHANGED in diffs and is_omitted and not is_code_same:
         # A framework may have passed the old default explicitly.
         return {Difference.DEFAULT_CHANGED}
     return diffs
@@ -248,13 +228,15 @@ def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is
     logged_shape = logged.shapes.get(name)
     current_shape = current.shapes.get(name)
     if isinstance(logged_shape, list) and isinstance(current_shape, list):
-        # Both shapes are exact: [shape, exact form, exact shape]. Their classes may not appear in the signature, so an
-        # equal signature does not rule out an enum whose members got new values.
+        _, logged_form, logged_types = logged_shape
+        _, current_form, current_types = current_shape
+        # Both shapes are exact, so they name their classes. Those may not appear in the signature, so an equal
+        # signature does not rule out an enum whose members got new values.
         may_be_renumbered = has_enum(value) and logged.type_tags.get(name) == current.type_tags.get(name)
         is_unchanged = is_code_same and not may_be_renumbered
-        diffs = set(iter_differences(logged_shape[1], current_shape[1], value, is_code_same=is_unchanged))
+        diffs = set(iter_differences(logged_form, current_form, value, is_code_same=is_unchanged))
         diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
-        has_same_types = logged_shape[2] == current_shape[2] and not may_be_renumbered
+        has_same_types = logged_types == current_types and not may_be_renumbered
     else:
         diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
         if isinstance(logged_shape, list) or isinstance(current_shape, list):  # only one is of the annotated class

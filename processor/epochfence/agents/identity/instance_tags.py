@@ -24,7 +24,8 @@ def make_instance_tag(instance: Any) -> str:
             value = getattr(instance, name)
             if isinstance(value, str | int | UUID):
                 return f"{_ID_PREFIX}{class_name} {value}"[:200]
-    return f"{class_name} {sha256(json.dumps(get_identifying_attributes(instance), sort_keys=True).encode()).hexdigest()[:16]}"
+    attributes = json.dumps(get_identifying_attributes(instance), sort_keys=True)
+    return f"{class_name} {sha256(attributes.encode()).hexdigest()[:16]}"
 
 
 def is_digest_tag(tag: str | None) -> bool:

@@ -107,9 +107,8 @@ class _KeyFormatter:
         fields = get_field_values(key)
         if fields is not None:
             class_name = type(key).__name__
-            return class_name + self.format(
-                {name: value for name, value in fields.items() if (class_name, name) not in self._excluded}
-            )
+            included = {name: value for name, value in fields.items() if (class_name, name) not in self._excluded}
+            return class_name + self.format(included)
         if isinstance(key, datetime) and key.utcoffset() is not None:
             key = key.astimezone(UTC)
         text = repr(key) if is_nested else str(key)

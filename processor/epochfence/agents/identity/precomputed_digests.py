@@ -46,9 +46,7 @@ async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict
         return {}
     needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
     async with nullcontext() if tool.resource is None else _get_order_lock():
-        return {
-            text_and_salt: await digest_threads.start(partial(slow_digest, *text_and_salt)) for text_and_salt in needed
-        }
+        return {(text, salt): await digest_threads.start(partial(slow_digest, text, salt)) for text, salt in needed}
 
 
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
@@ -81,9 +79,8 @@ def _dry_run(
     instance = values.pop("self", UNSET)
     needed: Digests = defaultdict(str)
     with use_digests(needed), suppress(NoBodyError, UsageError):
-        call_arguments = CallArguments(
-            tool, values, name_in_log, instance=instance, model_arguments=None if call is None else call.arguments
-        )
+        model_arguments = None if call is None else call.arguments
+        call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
         if tool.key is not None:
             list_key_call_ids(call_arguments, tool.key, [], call)
     return needed

@@ -38,9 +38,7 @@ def get_thread_future() -> "AnyFuture | None":
     """Return the future of this thread's work item, or None outside a thread pool."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        future = None
-        if frame.f_code.co_name == "run":
-            future = _get_worker_future(frame)
+        future = _get_worker_future(frame) if frame.f_code.co_name == "run" else None
         if isinstance(future, Future | asyncio.Future):
             return future
         frame = frame.f_back
@@ -88,9 +86,8 @@ class WaiterTracker:
 
     def has_lost_waiter(self) -> bool:
         """Return whether a pending future has fewer waiters than at its peak."""
-        return any(
-            _count_waiters(future) < peak and not future.done() for future, peak in self._peak_counts.copy().items()
-        )
+        peaks = self._peak_counts.copy()  # another thread may be in `snapshot`
+        return any(_count_waiters(future) < peak and not future.done() for future, peak in peaks.items())
 
 
 def _count_waiters(future: AnyFuture) -> int:

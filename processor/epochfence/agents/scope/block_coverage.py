@@ -78,11 +78,9 @@ def find_block_frame(caller: FrameType, name: str, *, covers_reader: bool | None
     return frame
 
 
-def _skip_wrapper_frames(caller: FrameType, wrapper_modules: tuple[str, ...]) -> FrameType:
+def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameType:
     for frame in walk_stack(caller):
-        is_wrapped_generator = frame.f_code.co_flags & _GENERATOR_FLAGS and _is_in_modules(
-            frame.f_back, wrapper_modules
-        )
+        is_wrapped_generator = frame.f_code.co_flags & _GENERATOR_FLAGS and _is_in_modules(frame.f_back, modules)
         is_entering = frame.f_code.co_name in ("__enter__", "__aenter__")
         if not is_wrapped_generator and not is_entering and frame.f_globals.get("__name__") != "contextlib":
             return frame
@@ -140,11 +138,8 @@ class Block:
         frame = self.generator
         if frame is None or frame.f_back is not None:
             return False
-        opnames = [
-            instruction.opname
-            for instruction in dis.get_instructions(frame.f_code)
-            if instruction.offset <= frame.f_lasti
-        ]
+        instructions = dis.get_instructions(frame.f_code)
+        opnames = [instruction.opname for instruction in instructions if instruction.offset <= frame.f_lasti]
         if opnames[-1:] == ["RESUME"]:
             opnames.pop()
         return opnames[-1:] == ["YIELD_VALUE"] and opnames[-2:-1] != ["SEND"]  # an `await` is a SEND and a YIELD_VALUE

@@ -139,9 +139,7 @@ class StepState:
             first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
 
             def slot_id(slot: int) -> str:
-                if slot:
-                    return replace(first, ordinal=slot).call_id
-                return first_id
+                return replace(first, ordinal=slot).call_id if slot else first_id
 
             self._slots.setdefault(fence, StepSlots(slot_id, short_hash(first_id), merges_duplicates=self.deduplicate))
         return self._slots[fence]
@@ -234,9 +232,7 @@ class CallSite(NamedTuple):
         return {}
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
-        if self.salt:
-            return replace(identity, step=f"{identity.step} {self.salt}")
-        return identity
+        return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
 
     @property
     def path(self) -> list[ModelCallRef]:
@@ -380,9 +376,7 @@ def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
     site = None
     if not get_current_site():
         site = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
-    if site is None:
-        return nullcontext()
-    return enter_site(site)
+    return nullcontext() if site is None else enter_site(site)
 
 
 def _derive_site(
@@ -405,19 +399,13 @@ def enter_step(
     """Implement `fence.step`."""
     parent_site = get_parent_site()
     first = identity if parent_site is None else parent_site.apply_salt(identity)
-    site = _derive_site(
-        parent_site,
-        fence,
-        StepState(lambda: first, deduplicate=deduplicate),
-        lambda: identity.scope,
-        tool_call_id=str(identity.tool_call_id),
-    )
+    step = StepState(lambda: first, deduplicate=deduplicate)
+    site = _derive_site(parent_site, fence, step, lambda: identity.scope, tool_call_id=str(identity.tool_call_id))
     abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
         site = site._replace(abort_callbacks=abort_callbacks)
-    open_block = OpenBlock(
-        site, parent_site, Block(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
-    )
+    block = Block(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
+    open_block = OpenBlock(site, parent_site, block)
     try:
         yield
     except (CancelledError, KeyboardInterrupt):
@@ -436,26 +424,17 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
 
     def conversation() -> str | None:
         with suppress(UsageError):
-            if call.conversation is None:
-                return call.identity().scope
-            return call.conversation()
+            return call.identity().scope if call.conversation is None else call.conversation()
         return None
 
     def nested_identity() -> CallIdentity:
         identity = call.identity() if parent_site is None else parent_site.apply_salt(call.identity())
-        return CallIdentity(identity.call_id, "beside", "inside")
+        return CallIdentity(identity.call_id, "beside", "inside")  # arbitrary words, but hashed into logged call_ids
 
     get_conversation = parent_site.conversation if parent_site is not None and parent_calls else conversation
     step = StepState(nested_identity, deduplicate=False)
-    site = _derive_site(
-        parent_site,
-        fence,
-        step,
-        get_conversation,
-        model_calls=(*parent_calls, RunningModelCall(call)),
-        is_model_call=True,
-        blocks=(),
-    )
+    calls = (*parent_calls, RunningModelCall(call))
+    site = _derive_site(parent_site, fence, step, get_conversation, model_calls=calls, is_model_call=True, blocks=())
     if parent_calls:
         parent_calls[-1].sub_agent_sites.add(site.path[-1].site_id)
     return site
@@ -465,9 +444,7 @@ def create_tool_site(
     fence: FenceInterface, call: RunningCall, name: str, parent_site: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
     """Create the site for a fenced tool's body. `is_rerun`: an earlier run made the same nested calls."""
-    conversation = None
-    if parent_site is not None:
-        conversation = parent_site.conversation()
+    conversation = None if parent_site is None else parent_site.conversation()
     site = _create_nested_site(fence, call.run, name, conversation, parent_site, is_rerun=is_rerun)
     return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
 
@@ -481,19 +458,11 @@ def create_transaction_site(fence: FenceInterface, transaction: Transaction, par
 
 
 def _create_nested_site(
-    fence: FenceInterface,
-    run: Run,
-    name: str,
-    conversation: str | None,
-    parent_site: CallSite | None,
-    *,
-    is_rerun: bool,
+    fence: FenceInterface, run: Run, name: str, conversation: str | None, parent: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
     step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
-    site = _derive_site(parent_site, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
-    if is_rerun:
-        return site._replace(salt=short_hash(str(run.lineage)))
-    return site
+    site = _derive_site(parent, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
+    return site._replace(salt=short_hash(str(run.lineage))) if is_rerun else site
 
 
 def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
@@ -513,9 +482,7 @@ def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
 def current_conversation() -> str | None:
     """Return the conversation of the enclosing step, model tool call or transaction, or None."""
     site = get_current_site()
-    if site is None:
-        return None
-    return site.conversation()
+    return None if site is None else site.conversation()
 
 
 def current_model_call() -> ModelCall | None:

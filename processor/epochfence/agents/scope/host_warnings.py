@@ -44,7 +44,7 @@ class UndeclaredScope:
 _UNDECLARED_SCOPES: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
-def warn_if_scope_ambiguous(core: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
+def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
     """Warn once if a call may be attributed to the wrong transaction or parent tool."""
     _warn_if_called_by_consumer(tool, site)
     if site is not None:
@@ -57,14 +57,14 @@ def warn_if_scope_ambiguous(core: RuntimeBridge, tool: FencedTool, site: CallSit
         return
     if IS_IN_UNDO.get():
         return
-    open_transactions = list(core.unscoped_calls.values())
+    open_transactions = list(bridge.unscoped_calls.values())
     for calls_outside in open_transactions:
         calls_outside[tool.name] += 1
     if open_transactions:
         tool.warn_once(
             "this tool is called outside of an open transaction, and is not undone with it", what_to_do=_CARRY_HINT
         )
-    elif _may_be_tool_thread(core, tool):
+    elif _may_be_tool_thread(bridge, tool):
         tool.warn_once(
             "a thread calls this tool while another tool runs. The call is not undone with that tool",
             what_to_do=_CARRY_HINT,
@@ -82,11 +82,11 @@ def _warn_if_called_by_consumer(tool: FencedTool, site: CallSite | None) -> None
             )
 
 
-def _may_be_tool_thread(core: RuntimeBridge, tool: FencedTool) -> bool:
+def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
     """Guess whether another running tool started this thread without passing on its context."""
     if not threading.current_thread().name.startswith(_DEFAULT_THREAD_PREFIXES):
         return False
-    runs = [run for run in list(core.runtime.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
+    runs = [run for run in list(bridge.runtime.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
     return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
 
 

@@ -11,9 +11,7 @@ from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, Runnin
 
 
 def unwrap_result(result: Any) -> Any:
-    if isinstance(result, ErrorAnswer):
-        return result.answer
-    return result
+    return result.answer if isinstance(result, ErrorAnswer) else result
 
 
 def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exception | None) -> list[EnclosedCall]:
@@ -34,11 +32,10 @@ def get_result_or_raise(
     """Return the framework's result or raise its error, unless a fenced call's `NotDone` takes precedence."""
     if model_call.fatal_error is not None:
         raise model_call.fatal_error
-    for not_done in filter(None, rollback_errors):
+    if not_done := next(filter(None, rollback_errors), None):
         raise not_done from not_done.__cause__ or error
-    last_call = next(
-        reversed([call for call in model_call.fenced_calls if call.is_direct] or model_call.fenced_calls), None
-    )
+    direct_calls = (call for call in model_call.fenced_calls if call.is_direct)
+    last_call = next(reversed(list(direct_calls) or model_call.fenced_calls), None)
     # Break the reference cycle.
     model_call.fenced_calls = []
     if last_call is not None and last_call.not_done is not None:

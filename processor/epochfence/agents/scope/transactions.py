@@ -39,7 +39,7 @@ class TransactionBlock:
         self, fence: FenceInterface, core: RuntimeBridge, name: str, timeout_ms: int, covers_reader: bool | None = None
     ) -> None:
         self._fence = fence
-        self._core = core
+        self._bridge = core
         self._name = name
         self._label = f"the transaction {name}"
         self._transaction = core.runtime.transaction(name, timeout_ms)
@@ -54,13 +54,13 @@ class TransactionBlock:
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
         parent_site = call_sites.get_parent_site()
-        await self._core.run(partial(self._begin, parent_site), self._label)
+        await self._bridge.run(partial(self._begin, parent_site), self._label)
         return self._enter(parent_site, frame)
 
     def __enter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
         parent_site = call_sites.get_parent_site()
-        self._core.run_blocking(partial(self._begin, parent_site), "fence.transaction")
+        self._bridge.run_blocking(partial(self._begin, parent_site), "fence.transaction")
         return self._enter(parent_site, frame)
 
     def _claim_frame(self, caller: FrameType) -> FrameType:
@@ -95,7 +95,7 @@ class TransactionBlock:
         self._open_block = call_sites.OpenBlock(site, parent_site, block)
         if block.generator is not None and self._covers_reader is None:
             self._undeclared_scope = UndeclaredScope(self.call_id)
-        self._core.unscoped_calls[self] = self._calls_outside
+        self._bridge.unscoped_calls[self] = self._calls_outside
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
@@ -103,11 +103,11 @@ class TransactionBlock:
         if self._transaction.is_repeated:
             return
         try:
-            call_result, not_undone = await self._core.run(partial(self._transaction.end, error), self._label)
+            call_result, not_undone = await self._bridge.run(partial(self._transaction.end, error), self._label)
         except FenceAwayError as unavailable:
             self._report_unavailable(unavailable, error)
         except BaseException as interruption:
-            self._core.call_soon(partial(self._transaction.abort, interruption))
+            self._bridge.call_soon(partial(self._transaction.abort, interruption))
             raise
         else:
             self._report_outcome(call_result, not_undone, error)
@@ -116,16 +116,16 @@ class TransactionBlock:
         self._exit_scope(error)
         if self._transaction.is_repeated:
             return
-        if error is not None and find_running_loop() is self._core.owner.loop:
+        if error is not None and find_running_loop() is self._bridge.owner.loop:
             # The garbage collector can close an abandoned generator on the fence's own loop, which must not block.
             self._transaction.abort(error)
             return
         try:
-            call_result, not_undone = self._core.run_blocking(partial(self._transaction.end, error), self._label)
+            call_result, not_undone = self._bridge.run_blocking(partial(self._transaction.end, error), self._label)
         except FenceAwayError as unavailable:
             self._report_unavailable(unavailable, error)
         except BaseException as interruption:
-            self._core.call_soon(partial(self._transaction.abort, interruption))
+            self._bridge.call_soon(partial(self._transaction.abort, interruption))
             raise
         else:
             self._report_outcome(call_result, not_undone, error)
@@ -140,7 +140,7 @@ class TransactionBlock:
             self._warn_if_error_was_not_raised()
         # Break the reference cycle through the task's exception.
         self._transaction.future_of_block = None
-        del self._core.unscoped_calls[self]
+        del self._bridge.unscoped_calls[self]
         if not self._transaction.is_repeated:
             return
         self._open_block.block.is_committed = True
@@ -186,9 +186,8 @@ class TransactionBlock:
 
     def _describe_rollback(self, call_result: Ended, not_undone: NotUndone | None) -> str:
         if isinstance(call_result.outcome, Escalated):
-            return (
-                f"A person has been asked to look at {self._label}: {'' if not_undone is None else not_undone.reason}"
-            )
+            reason = "" if not_undone is None else not_undone.reason
+            return f"A person has been asked to look at {self._label}: {reason}"
         if not_undone is not None:
             return f"The calls of {self._label} have been released. {not_undone}"
         calls = [f"{tool} ({call_id})" for call_id, tool in self._transaction.calls_with_effect.items()]
@@ -197,9 +196,7 @@ class TransactionBlock:
         verb = "have been" if isinstance(call_result.outcome, Compensated) else "are being"
         if len(calls) > _MAX_LISTED_CALLS:
             calls[_MAX_LISTED_CALLS:] = [f"and {len(calls) - _MAX_LISTED_CALLS} more"]
-        call_list = ""
-        if calls:
-            call_list = f" They are: {', '.join(calls)}."
+        call_list = f" They are: {', '.join(calls)}." if calls else ""
         return f"The calls of {self._label} {verb} undone.{call_list}"
 
     def _report_unavailable(self, unavailable: FenceAwayError, error: BaseException | None) -> None:
@@ -211,9 +208,8 @@ class TransactionBlock:
         if isinstance(call_result.outcome, Failed):
             raise build_no_effect_error(self._label, call_result.outcome, "it did not begin")
         if not isinstance(call_result.outcome, Committed):
-            raise build_aborted_error(
-                self._label, call_result.outcome, AdviceInputs(can_undo=self._transaction.has_all_undos)
-            )
+            details = AdviceInputs(can_undo=self._transaction.has_all_undos)
+            raise build_aborted_error(self._label, call_result.outcome, details)
 
 
 def _format_counts(calls: Counter[str]) -> str:

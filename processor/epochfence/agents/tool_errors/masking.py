@@ -54,12 +54,8 @@ def get_attributes(instance: object) -> dict[str, Any]:
 
 def collect_secret_fragments(clients: Iterable[Any]) -> frozenset[str]:
     """Return the substrings to mask for every possible secret in these clients."""
-    texts = {
-        text[:_MAX_TEXT_LENGTH]
-        for client in clients
-        for text in _iter_possible_secrets(client)
-        if len(text) >= _MIN_SECRET_LENGTH
-    }
+    secrets = (text for client in clients for text in _iter_possible_secrets(client))
+    texts = {text[:_MAX_TEXT_LENGTH] for text in secrets if len(text) >= _MIN_SECRET_LENGTH}
     return frozenset(
         text[index : index + _FRAGMENT_LENGTH]
         for text in texts
@@ -97,9 +93,7 @@ def _get_children(value: Any) -> Iterable[tuple[object, Any]]:
         return value.items()
     if isinstance(value, list | tuple):
         return enumerate(value)
-    constants = {
-        name: child for name, child in vars(type(value)).items() if type(child) is str and is_secret_name(name)
-    }
+    constants = {name: text for name, text in vars(type(value)).items() if type(text) is str and is_secret_name(name)}
     return (constants | get_attributes(value)).items()
 
 

@@ -48,9 +48,7 @@ def serialize_error(
     `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
     library messages. `clients` are the unlogged arguments.
     """
-    base = next(
-        (matcher for matcher in declared if isinstance(matcher, type) and isinstance(error, matcher)), type(error)
-    )
+    base = next((cls for cls in declared if isinstance(cls, type) and isinstance(error, cls)), type(error))
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
     is_backend_error = _is_backend_error(error)
     if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
@@ -107,11 +105,8 @@ def _serialize_class(error: BaseException) -> dict[str, Any]:
     """Record the class and its bases. botocore creates classes lazily, so another process may have only the bases."""
     cls = type(error)
     names: dict[str, Any] = {"class": cls.__qualname__, "module": cls.__module__}
-    bases = [
-        [base.__module__, base.__qualname__]
-        for base in cls.__mro__[1:]
-        if get_top_package(base) == get_top_package(cls)
-    ]
+    package = get_top_package(cls)
+    bases = [[base.__module__, base.__qualname__] for base in cls.__mro__[1:] if get_top_package(base) == package]
     if bases and _is_backend_error(error):
         names["bases"] = bases
     return names

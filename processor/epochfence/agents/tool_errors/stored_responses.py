@@ -69,11 +69,8 @@ def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any
     response = attributes.get(field)
     if summary is None and response is None:
         return None
-    stored: dict[str, Any] = {
-        "field": field,
-        "library": get_top_package(type(response)),
-        "status": find_status(response),
-    }
+    library = get_top_package(type(response))
+    stored: dict[str, Any] = {"field": field, "library": library, "status": find_status(response)}
     stored |= {"method": "", "grpc": "", "reason": "", "headers": {}, "body": ""}
     if summary is not None:
         stored |= {"status": stored["status"] or summary.status, "method": summary.method, "grpc": summary.grpc_code}

@@ -47,9 +47,7 @@ class CallbackArguments(FlattenedArguments):
 def to_json_value(value: Any) -> Any:
     """Return the value's JSON form, or UNSET if it is not serializable."""
     try:
-        if type(value) in _JSON_SCALARS:
-            return value
-        return json.loads(as_bytes([value]))[0]
+        return value if type(value) in _JSON_SCALARS else json.loads(as_bytes([value]))[0]
     except NoBodyError:
         return UNSET
 
@@ -75,9 +73,7 @@ def fingerprint_arguments(tool: FencedTool, stored: StoredArguments) -> str:
 def _parse_number(text: str) -> float:
     """Parse 20.0 as 20, so that both have the same fingerprint."""
     number = float(text)
-    if number.is_integer():
-        return int(number)
-    return number
+    return int(number) if number.is_integer() else number
 
 
 def fingerprint_target(tool: FencedTool, arguments: bytes) -> bytes:
@@ -192,8 +188,8 @@ class CallArguments:
         try:
             form, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
         except NoBodyError:
-            if self.model_arguments is not None and name not in self.model_arguments and name in parameters.defaults:
-                return  # injected by the framework
+            if self._is_injected(name) and name in parameters.defaults:
+                return
             raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
         self.stored.explicit[name] = form
         if shape is not None:
@@ -201,13 +197,14 @@ class CallArguments:
         if type_tag:
             self.stored.type_tags[name] = type_tag
 
+    def _is_injected(self, name: str) -> bool:
+        """Return whether the framework or the application added this argument to a model's call."""
+        return self.model_arguments is not None and name not in self.model_arguments
+
     def _store_digests(self) -> None:
         stored = self.stored
-        model_arguments = self.model_arguments
-        # Ignore values that the application injects into a model's call: a token may change with each attempt.
-        hidden = {
-            name: form for name, form in self._hidden.items() if model_arguments is None or name in model_arguments
-        }
+        # Ignore injected values: a token may change with each attempt.
+        hidden = {name: form for name, form in self._hidden.items() if not self._is_injected(name)}
         model_json = self.model_json
         if model_json is not None:
             model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
@@ -216,9 +213,8 @@ class CallArguments:
             if model_json != stored.explicit:
                 stored.model_digest = self.model_digest
         if hidden:
-            stored.digests[UNLOGGED_KEY] = slow_digest(
-                json.dumps(hidden, sort_keys=True, default=repr), self.name_in_log
-            )
+            hidden_json = json.dumps(hidden, sort_keys=True, default=repr)
+            stored.digests[UNLOGGED_KEY] = slow_digest(hidden_json, self.name_in_log)
         if self.instance is not UNSET and not self._is_only_instance:
             stored.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
 
@@ -280,7 +276,7 @@ class CallArguments:
     @property
     def hidden_names(self) -> list[str]:
         """The hidden parameters that have a non-default value."""
-        names = [name for name in self._hidden if self.model_arguments is None or name in self.model_arguments]
+        names = [name for name in self._hidden if not self._is_injected(name)]
         return sorted(name for name in names if self.values.get(name) != self.tool.defaults.get(name, UNSET))
 
     @property
@@ -293,9 +289,7 @@ class CallArguments:
     def digest(self) -> str:
         """A digest of the arguments that is stable across attempts."""
         digests = self.stored.digests
-        text = (
-            f"{digests[MODEL_ARGUMENTS_KEY]} {digests.get(UNLOGGED_KEY)}"
-            if MODEL_ARGUMENTS_KEY in digests
-            else self.fingerprint
-        )
+        text = self.fingerprint
+        if MODEL_ARGUMENTS_KEY in digests:
+            text = f"{digests[MODEL_ARGUMENTS_KEY]} {digests.get(UNLOGGED_KEY)}"
         return sha256(text.encode()).hexdigest()[:32]

@@ -49,9 +49,7 @@ def get_field_values(value: Any) -> dict[str, Any] | None:
 
 def get_tuple_fields(value: Any) -> tuple[str, ...]:
     """Return a NamedTuple's field names, or () for any other value."""
-    if isinstance(value, tuple):
-        return getattr(value, "_fields", ())
-    return ()
+    return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
 
 
 def get_class_fields(cls: type) -> dict[str, ClassField]:
@@ -90,9 +88,7 @@ def _get_dataclass_default(field: Any) -> Any:
 
 
 def _get_factory_default(factory: Any) -> Any:
-    if factory in _EMPTY_FACTORIES:
-        return factory()
-    return DYNAMIC_DEFAULT
+    return factory() if factory in _EMPTY_FACTORIES else DYNAMIC_DEFAULT
 
 
 def has_default_value(value: Any, name: str) -> bool:

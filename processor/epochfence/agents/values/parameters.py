@@ -99,6 +99,4 @@ class ToolParameters:
 
 
 def _describe_class(cls: type) -> str:
-    if issubclass(cls, Enum):
-        return repr(list(cls))
-    return repr(get_class_fields(cls))
+    return repr(list(cls)) if issubclass(cls, Enum) else repr(get_class_fields(cls))

@@ -49,6 +49,9 @@ Shape = Any
   would change the value, as with a subclass or a validator that multiplies.
 """
 
+_PLAIN_SHAPE, _EXACT_FORM, _EXACT_SHAPE = range(3)
+"""Indexes into a shape that is a list."""
+
 BYTES = "bytes"
 _JSON = "json"
 _TYPED = "typed"
@@ -104,7 +107,9 @@ def pack_value(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
         return _get_adapter(cls).dump_python(value, mode="json"), cls.__name__
     if cls is dict and (key_types := {type(key) for key in value}) in ({str}, {int}, set()):
         form, shapes = _pack_fields({str(key): item for key, item in value.items()}, exact=exact)
-        return form, {_INT_KEYS: shapes} if key_types == {int} else {"dict": shapes} if shapes else None
+        if key_types == {int}:
+            return form, {_INT_KEYS: shapes}
+        return form, ({"dict": shapes} if shapes else None)
     if _COLLECTIONS.get(cls.__name__) is cls:
         items = sorted(value, key=lambda item: as_bytes([pack_value(item)[0]])) if cls in (set, frozenset) else value
         form, shapes = _pack_fields({str(index): item for index, item in enumerate(items)}, exact=exact)
@@ -180,7 +185,7 @@ def _finish_model(model: Any, fields: dict[str, Any], extra: dict[str, Any]) -> 
 def get_classes_by_path(shape: Shape, path: str = "") -> dict[str, str]:
     """Return the class names in an exact shape, keyed by paths such as "/items/0"."""
     if isinstance(shape, list):
-        return get_classes_by_path(shape[2])
+        return get_classes_by_path(shape[_EXACT_SHAPE])
     if not isinstance(shape, dict):
         return {}
     ((container, shapes),) = shape.items()
@@ -198,15 +203,13 @@ def _pack_fields(fields: dict[str, Any], *, exact: bool = False) -> tuple[dict[s
 def unpack_value(form: Any, shape: Shape, namespace: Mapping[str, Any] = _NO_CLASSES) -> Any:
     """Restore a value from its shape alone. Models stay dicts unless the shape is exact."""
     if isinstance(shape, list):
-        return unpack_value(shape[1], shape[2], namespace)
+        return unpack_value(shape[_EXACT_FORM], shape[_EXACT_SHAPE], namespace)
     if shape == _OMITTED:
         return _NotStored()
     if shape == BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):
-        if shape in _SCALARS:
-            return _get_adapter(_SCALARS[shape]).validate_python(form)
-        return form
+        return _get_adapter(_SCALARS[shape]).validate_python(form) if shape in _SCALARS else form
     ((container, shapes),) = shape.items()
     if container in _COLLECTIONS:
         items = [unpack_value(item, shapes.get(str(index)), namespace) for index, item in enumerate(form)]
@@ -232,11 +235,10 @@ def has_omitted_fields(shape: Shape) -> bool:
 
 def _has_marker(shape: Shape, marker: str) -> bool:
     if isinstance(shape, list):
-        return _has_marker(shape[2], marker)
+        return _has_marker(shape[_EXACT_SHAPE], marker)
     if isinstance(shape, dict):
-        return marker in shape or any(
-            _has_marker(child_shape, marker) for fields in shape.values() for child_shape in fields.values()
-        )
+        children = (child for fields in shape.values() for child in fields.values())
+        return marker in shape or any(_has_marker(child, marker) for child in children)
     return bool(shape == marker)
 
 
@@ -289,9 +291,7 @@ class ValueCodec:
     @cached_property
     def _validator(self) -> "TypeAdapter[Any] | None":
         with suppress(Exception):  # Pydantic has no schema for it
-            if self.annotation in (Any, object):
-                return None
-            return _new_adapter(self.annotation)
+            return None if self.annotation in (Any, object) else _new_adapter(self.annotation)
         return None
 
     @cached_property
@@ -343,9 +343,7 @@ class ValueCodec:
         if shape is not None and not _has_marker(shape, _TYPED):
             return value
         validated = self._validate(value, _INVALID if _has_marker(shape, BYTES) else form)
-        if validated is _INVALID:
-            return value
-        return validated
+        return value if validated is _INVALID else validated
 
     def deserialize_checked(self, stored: StoredValue) -> Any:
         """Restore a value, or raise ValueChangedError if the current annotation would alter it."""
@@ -413,7 +411,7 @@ def _compute_exact_tag(form: Any, shape: Shape) -> str:
 def decode_bytes(form: Any, shape: Shape) -> Any:
     """Return the JSON form with its base64 strings decoded to bytes, and nothing else restored."""
     if isinstance(shape, list):
-        return decode_bytes(form, shape[0])
+        return decode_bytes(form, shape[_PLAIN_SHAPE])
     if shape == BYTES:
         return base64.b64decode(form)
     if not isinstance(shape, dict):

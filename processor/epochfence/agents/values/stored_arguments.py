@@ -53,20 +53,20 @@ class StoredArguments:
     @classmethod
     def parse(cls, body: bytes | None) -> "StoredArguments":
         logged = parse_json_object(body)
-        stored = cls({name: value for name, value in logged.items() if not name.startswith("@")})
+        stored = cls({key: value for key, value in logged.items() if not key.startswith("@")})
         stored.digests = {
-            name: logged[name] for name in (UNLOGGED_KEY, INSTANCE_KEY, MODEL_ARGUMENTS_KEY) if name in logged
+            key: logged[key] for key in (UNLOGGED_KEY, INSTANCE_KEY, MODEL_ARGUMENTS_KEY) if key in logged
         }
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
         if stored.has_newer_format:
             return stored
-        stored.shapes = {name: shape for name, shape in metadata.items() if not name.startswith("@")}
+        stored.shapes = {key: shape for key, shape in metadata.items() if not key.startswith("@")}
         stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
         stored.signature = metadata.get(_SIGNATURE_KEY, "")
         stored.model_digest = metadata.get(_MODEL_DIGEST_KEY, "")
-        for name, default in metadata.get(_DEFAULTS_KEY, {}).items():
-            stored.defaults[name] = None if default is None else StoredValue(*default)
+        for key, default in metadata.get(_DEFAULTS_KEY, {}).items():
+            stored.defaults[key] = None if default is None else StoredValue(*default)
         return stored
 
     def to_json(self) -> dict[str, Any]:
@@ -89,9 +89,7 @@ class StoredArguments:
         return self.format > CURRENT_FORMAT
 
     def get_explicit(self, name: str) -> StoredValue:
-        type_tag = None
-        if self.includes_defaults:
-            type_tag = self.type_tags.get(name, "")
+        type_tag = self.type_tags.get(name, "") if self.includes_defaults else None
         return StoredValue(self.explicit[name], self.shapes.get(name), type_tag)
 
     @property

@@ -108,9 +108,8 @@ def recover_arguments(
 ) -> tuple[dict[str, Any], dict[str, ArgumentMismatch]]:
     """Return (restored values, mismatches), both by parameter name."""
     if stored.has_newer_format:
-        return {}, {
-            "": ArgumentMismatch(MismatchConsequence.ESCALATES, "a newer version of epochfence has made the call")
-        }
+        reason = "a newer version of epochfence has made the call"
+        return {}, {"": ArgumentMismatch(MismatchConsequence.ESCALATES, reason)}
     values: dict[str, Any] = {}
     mismatches: dict[str, ArgumentMismatch] = {}
     for name in (*stored.defaults, *stored.explicit):
@@ -118,25 +117,21 @@ def recover_arguments(
             values[name] = _recover_value(parameters, stored, name)
         except ValueChangedError as error:
             values[name] = _UNRECOVERABLE
-            mismatches[name] = ArgumentMismatch(
-                MismatchConsequence.ESCALATES_IF_READ, f"the value of {name!r:.60} is in the log, but {error}"
-            )
+            reason = f"the value of {name!r:.60} is in the log, but {error}"
+            mismatches[name] = ArgumentMismatch(MismatchConsequence.ESCALATES_IF_READ, reason)
         if not parameters.accepts(name):
-            mismatches[name] = ArgumentMismatch(
-                MismatchConsequence.ESCALATES, f"the call had {name!r:.60}, and the tool has no such parameter now"
-            )
+            reason = f"the call had {name!r:.60}, and the tool has no such parameter now"
+            mismatches[name] = ArgumentMismatch(MismatchConsequence.ESCALATES, reason)
     for name in parameters.logged:
         if name in values or name in stored.explicit.get(parameters.kwargs_name or "", ()):
             continue
         if name in parameters.defaults and not stored.includes_defaults:
             values[name] = parameters.defaults[name]
-            mismatches[name] = ArgumentMismatch(
-                MismatchConsequence.DEFAULT_ASSUMED, f"an older version of epochfence did not store {name!r}"
-            )
+            reason = f"an older version of epochfence did not store {name!r}"
+            mismatches[name] = ArgumentMismatch(MismatchConsequence.DEFAULT_ASSUMED, reason)
         else:
-            mismatches[name] = ArgumentMismatch(
-                MismatchConsequence.NEW_PARAMETER, f"the log has no value of {name!r} for this call"
-            )
+            reason = f"the log has no value of {name!r} for this call"
+            mismatches[name] = ArgumentMismatch(MismatchConsequence.NEW_PARAMETER, reason)
     return values, mismatches
 
 
@@ -155,9 +150,7 @@ def _recover_value(parameters: ToolParameters, stored: StoredArguments, name: st
 
 
 def _deserialize(parameters: ToolParameters, name: str, stored: StoredValue) -> Any:
-    if name in parameters.codecs:
-        return parameters.codecs[name].deserialize_checked(stored)
-    return parameters.untyped_codec.deserialize_checked(stored)
+    return parameters.codecs.get(name, parameters.untyped_codec).deserialize_checked(stored)
 
 
 def build_undo_arguments(parameters: ToolParameters, stored: StoredArguments) -> UndoArguments:

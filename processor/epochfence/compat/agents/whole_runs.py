@@ -85,9 +85,7 @@ class FrameworkExecution:
                     futures.wait(self._close())
             return self._build_payload(response)
 
-        if inspect.iscoroutinefunction(execute):
-            return async_body
-        return sync_body
+        return async_body if inspect.iscoroutinefunction(execute) else sync_body
 
     @contextmanager
     def _framework_scope(self, running: RunningCall | None) -> Iterator[None]:
@@ -212,14 +210,11 @@ class FrameworkExecution:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
         self._call.results.warn_if_key_conflict()
-        payload = (
-            parse_json_object(call_result.outcome.payload)
-            if isinstance(call_result.outcome, Committed | Failed)
-            else {}
-        )
-        if "answer" in payload or "returned" in payload:
-            if "answer" in payload:
-                return payload["answer"]
+        outcome = call_result.outcome
+        payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
+        if "answer" in payload:
+            return payload["answer"]
+        if "returned" in payload:
             return decode_bytes(payload["returned"], payload.get("shape"))
         cause = deserialize_error(payload, self.tool.no_effect) if call_result.run is None else self.error
         if "asks" in payload and cause is not None:
@@ -242,9 +237,7 @@ class LegacyRunMixin(ABC):
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
-        return call_sites.enter_site(
-            call_sites.create_model_call_site(cast(FenceInterface, self), ModelCall(identity, ""))
-        )
+        return self._enter_model_call(ModelCall(identity, name=""))
 
     async def run(
         self,
@@ -257,7 +250,8 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        with self._enter_model_call(tool, arguments, identity, asks, undo_if_cancelled):
+        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        with self._enter_model_call(call):
             return await self._run_execution(tool, arguments, execute, asks)
 
     def run_blocking(
@@ -271,7 +265,8 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        with self._enter_model_call(tool, arguments, identity, asks, undo_if_cancelled):
+        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        with self._enter_model_call(call):
             return self._run_execution_blocking(tool, arguments, execute, asks)
 
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
@@ -295,19 +290,8 @@ class LegacyRunMixin(ABC):
 
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
-    def _enter_model_call(
-        self,
-        tool: FencedTool,
-        arguments: dict[str, Any],
-        identity: Any,
-        asks: tuple[type, ...],
-        undo_if_cancelled: bool,
-    ) -> AbstractContextManager[None]:
-        return call_sites.enter_site(
-            call_sites.create_model_call_site(
-                cast(FenceInterface, self), ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
-            )
-        )
+    def _enter_model_call(self, call: ModelCall) -> AbstractContextManager[None]:
+        return call_sites.enter_site(call_sites.create_model_call_site(cast(FenceInterface, self), call))
 
     async def _run_execution(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
@@ -316,7 +300,8 @@ class LegacyRunMixin(ABC):
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
             with FrameworkExecution(tool, None, asks).expect_rejection():
-                return unwrap_result(await response if inspect.isawaitable(response := execute()) else response)
+                response = execute()
+                return unwrap_result(await response if inspect.isawaitable(response) else response)
         execution = FrameworkExecution(tool, call, asks)
         return execution.get_response(await call.run(execution.build_body(execute)))
 

@@ -1,0 +1,145 @@
+"""Describe one logged call (`Seen`) for a model or an application.
+
+Strings in arguments are untrusted. So a *notice*, which may be appended to a user message, uses the redacted form
+`book(seat=12, name=…)`, and only tool results use the unredacted one. `tool` is None if the fence has no such tool.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from epochfence.agents.history.missed_calls import ListedCall, MissedCall
+from epochfence.agents.history.model_messages import NotDone, build_aborted_error
+from epochfence.agents.history.notice_lines import DO_NOT_REPEAT, format_redacted_call
+from epochfence.agents.result_conversion import deserialize_result_for_model
+from epochfence.agents.scope.call_sites import short_hash
+from epochfence.agents.tool_options import FencedTool
+from epochfence.calls import TAKEN_BACK
+from epochfence.calls.advice.texts import describe_rollback
+from epochfence.calls.call_log import has_no_effect, parse_json_object
+from epochfence.calls.conversations import Seen
+from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+
+_MAX_ARGUMENT_CHARS = 2_000
+_STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the same request."
+"""Calls made in `fence.step` have no turn, so the advice must suit both a retry and a new request."""
+
+
+def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
+    path = logged.request.path
+    tool = tools.get(logged.call.tool)
+    return ListedCall(
+        call_id=logged.call.call_id,
+        tool=_get_tool_name(logged, tool),
+        name=path[0].name if path else "",
+        tool_call_id=path[0].tool_call_id if path else "",
+        arguments=_decode_arguments(logged, tool),
+        stands=stands,
+        outer=logged.request.parent_id,
+    )
+
+
+def find_by_tag(calls: Sequence[Seen], tag: str) -> Seen | None:
+    return next((logged for logged in calls if _short_id(logged) in tag), None)
+
+
+def format_recalled_call(logged: Seen, tools: Mapping[str, FencedTool]) -> str:
+    """Describe a call's arguments and outcome, unredacted, for the recall tool."""
+    tool = tools.get(logged.call.tool)
+    call = format_unredacted(logged, tool)
+    if has_no_effect(logged.state):
+        return f"{call} was called, and has no answer. No effect of it stands."
+    if not isinstance(logged.state, Committed):
+        return f"{call} was called, and has no answer."
+    if logged.undo is not None:
+        return describe_rollback(call, logged.undo)
+    return f"{call} was done. {format_result(logged.state)}"
+
+
+def format_result(success: Committed) -> str:
+    return f"Its answer was: {json.dumps(parse_json_object(success.payload).get('returned'), ensure_ascii=False)}"
+
+
+def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
+    """Describe a lost call for the agent at sub-agent nesting level `depth`."""
+    result = error = None
+    if isinstance(logged.state, Committed) and logged.undo is None:
+        result = _decode_result(logged.state, tool)
+        advice = _STEP_ADVICE if logged.request.is_step_call else DO_NOT_REPEAT
+        outcome = f"was done.{advice}"
+    else:
+        error = _build_error(logged, tool)
+        outcome = f"was called. {error}"
+    path = logged.request.path
+    if len(path) > depth:
+        _, tool_call_id, name = path[depth]
+    else:  # application code made the call
+        tool_call_id, name = logged.request.step_tool_call
+    return MissedCall(
+        call_id=logged.state.call_id,
+        tool=_get_tool_name(logged, tool),
+        name=name,
+        tool_call_id=tool_call_id,
+        arguments=_decode_arguments(logged, tool),
+        answer=result,
+        error=error,
+        is_direct=len(path) == depth + 1 and logged.request.is_direct,
+        note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
+    )
+
+
+def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
+    payload = parse_json_object(state.payload)
+    if tool is None:
+        return payload.get("returned")
+    return deserialize_result_for_model(tool, payload, for_framework=True)
+
+
+def _build_error(logged: Seen, tool: FencedTool | None) -> NotDone:
+    """Build the error for a call that was aborted or is being rolled back.
+
+    It omits the exception's message, because notices and restored errors bypass the framework's output hooks.
+    """
+    state = logged.state
+    outcome: Escalated | Compensated | Compensating
+    if isinstance(logged.undo, Escalated):
+        outcome = type(logged.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    elif logged.undo is not None:
+        outcome = Compensating(state.call_id, state.incarnation, state.epoch, TAKEN_BACK)
+    elif isinstance(state, Escalated | Compensated | Compensating):
+        outcome = state
+    else:
+        outcome = Compensating(state.call_id, state.incarnation, state.epoch, "unknown")
+    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
+
+
+def _short_id(logged: Seen) -> str:
+    return short_hash(f"{logged.state.call_id}@{logged.state.incarnation}")[:8]
+
+
+def format_tag(logged: Seen) -> str:
+    """Return the suffix that distinguishes notices about otherwise identical calls."""
+    return f"(call {_short_id(logged)})"
+
+
+def _get_tool_name(logged: Seen, tool: FencedTool | None) -> str:
+    return logged.call.tool if tool is None else tool.name
+
+
+def _decode_arguments(logged: Seen, tool: FencedTool | None) -> dict[str, Any]:
+    arguments = parse_json_object(logged.call.arguments)
+    if tool is not None:
+        return tool.by_name(arguments)
+    return {name: value for name, value in arguments.items() if not name.startswith("@")}
+
+
+def format_redacted(logged: Seen, tool: FencedTool | None) -> str:
+    return format_redacted_call(_get_tool_name(logged, tool), _decode_arguments(logged, tool))
+
+
+def format_unredacted(logged: Seen, tool: FencedTool | None) -> str:
+    arguments = json.dumps(_decode_arguments(logged, tool), ensure_ascii=False)
+    if len(arguments) > _MAX_ARGUMENT_CHARS:
+        arguments = arguments[:_MAX_ARGUMENT_CHARS] + "…"
+    return f"{_get_tool_name(logged, tool)}({arguments})"

@@ -1,0 +1,273 @@
+"""Restore lost tool calls and add notices to a LangChain message history.
+
+A call is *lost* if the log has it but the history lacks its result, as after a crash. A restored result must pass
+through all other middleware (for redaction, say), but one middleware cannot invoke another's hooks. So the result is
+replayed through the graph:
+
+1. Instead of calling the model, the model node returns a *replay message*: an AIMessage that requests the lost calls.
+2. The graph routes them to the tools. Each fenced tool returns its recorded result without running.
+3. The model node runs again, reorders the messages (see `ordering`), adds the notice and calls the model.
+
+A result is restored *in place* if the history still has the original call. The *bookmark* is a cursor into the
+conversation's log, saved in the graph state and on each model reply. `History` describes the messages to the
+`restoring` module, which returns the additions as `Restored`.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from itertools import takewhile
+from operator import is_
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from epochfence.agents.fence import Fence
+from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.langchain_history import describe_messages, get_bookmark
+from epochfence.agents.history.langchain_messages import (
+    FENCED_RESULT,
+    REPLAY_KEY,
+    WrappedMessage,
+    count_stable_prefix,
+    get_messages,
+    to_messages,
+    unwrap_message,
+    wrap_messages,
+)
+from epochfence.agents.history.langgraph_runs import find_exclusive_run, get_agent_key
+from epochfence.agents.history.langgraph_streams import hide_from_message_stream
+from epochfence.agents.history.missed_calls import MissedCall
+from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.turns import TurnIds
+from epochfence.agents.restoring import Restored
+from epochfence.calls.exclusive_runs import ExclusiveRun
+from epochfence.errors import extra
+from epochfence.system.bounded_dict import BoundedDict
+
+with extra("langchain"):
+    from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, RemoveMessage, ToolMessage
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.config import get_stream_writer
+    from langgraph.graph.message import REMOVE_ALL_MESSAGES
+
+
+_MAX_AGENTS = 1024
+
+_PENDING_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
+"""Calls between steps 1 and 3, by fence, agent and tool_call_id.
+
+They are held here because their results must not enter the graph state before the hooks have run.
+"""
+
+_REPLAYED_IDS_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
+_STARTED_RUNS: "WeakSet[object]" = WeakSet()
+
+
+class ModelNodeRun:
+    """One execution of the model node. Fetch the additions for `history` and pass them to `set_additions` first."""
+
+    def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
+        self._stored = to_messages(get_messages(state))
+        self._stable_count = count_stable_prefix(self._stored)
+        self._config = config
+        self._pending_replays = _PENDING_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
+        self._agent_key = get_agent_key(config)
+        self._rejected: list[BaseMessage] = []
+        """Restored messages that the model provider rejected."""
+        self._run_key = _get_run_key()
+        is_first_request = self._run_key not in _STARTED_RUNS
+        bookmark = get_bookmark(state)
+        if is_first_request and TurnIds.of_run(config.get("configurable"), None):
+            # Use the bookmark on the messages: an edit may have removed some that the state's bookmark covers.
+            bookmark = None
+        history = describe_messages(self._stored, bookmark, config, tools, self._stable_count)
+        # A user's denial resumes the graph as a new run, so it can only precede a run's first request.
+        if not is_first_request:
+            history = replace(history, bypassed=())
+        self.history = replace(history, begins_run=is_first_request and not self._filter_tail(MessageKind.RESTORED))
+        self.additions = Restored()
+        self._is_unchanged = False
+        """Whether the stored messages can be sent as they are."""
+
+    def set_additions(self, additions: Restored) -> None:
+        """Store the additions, plus the notices still due for calls that were just replayed."""
+        notices = _collect_notices(self._filter_tail(MessageKind.EARLIER))
+        history_text = "\n".join(self.history.said) if notices else ""
+        due = [notice for notice in notices if notice not in history_text]
+        # A call that the history also has with another result ("Stopped") needs a notice that links the two.
+        due += _collect_notices(self._filter_tail(MessageKind.RESTORED), only_closed=True)
+        self.additions = additions.with_lines(due)
+        recent = self._stored[self._stable_count :]
+        self._is_unchanged = _are_identical(self._arrange(recent), recent)
+
+    def _filter_tail(self, *kinds: MessageKind) -> list[BaseMessage]:
+        tail = ordering.get_tail(wrap_messages(self._stored[self._stable_count :]))
+        return [message.item for message in tail if message.kind in kinds]
+
+    def _build_text_message(self, role: str, text: str) -> Any:
+        return hide_from_message_stream(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
+
+    def start_replay(self, return_direct_tools: Collection[str] = ()) -> AIMessage | None:
+        """Step 1: return the replay message, or None if there is nothing to replay.
+
+        Each call is replayed at most once. If that yields no result, or if its tool would end the run, the model gets a
+        description of the call instead of the result.
+        """
+        pending = self._pending_replays.get(self._agent_key, {})
+        replayed_ids: Collection[str] = pending
+        run = find_exclusive_run(self._config)
+        if run is not None:
+            # Ignore replays started by a superseded run. Count this run's own, and those whose results are the last
+            # messages in the state, as happens after an interrupt.
+            results: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
+            trailing_ids = {result.tool_call_id for result in results}
+            replayed_ids = pending.keys() & trailing_ids.union(_REPLAYED_IDS_BY_RUN.get(run, ()))
+        missing = [*self.additions.in_place, *self.additions.calls]
+        lost = [call for call in missing if call.tool_call_id not in replayed_ids]
+        calls = [call for call in lost if call.error is None and call.name not in return_direct_tools]
+        if not calls:
+            return None
+        calls = _group_by_turn(calls)[0]  # the next execution of the node replays the other group
+        self._pending_replays[self._agent_key] = pending | {call.tool_call_id: call for call in calls}
+        if run is not None:
+            _REPLAYED_IDS_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
+        return _build_replay_message(calls, self.additions.in_place)
+
+    def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
+        """Step 3: return the messages to send. Other middleware may have filtered `messages`."""
+        if self._is_unchanged and _are_identical(messages, self._stored):
+            return list(messages)
+        messages = to_messages(messages)
+        has_same_prefix = messages[: self._stable_count + 1] == self._stored[: self._stable_count + 1]
+        stable_count = self._stable_count if has_same_prefix else 0
+        return [*messages[:stable_count], *self._arrange(messages[stable_count:])]
+
+    def _arrange(self, recent: Sequence[BaseMessage]) -> list[Any]:
+        """Merge the additions into the messages after the stable prefix."""
+        wrapped = wrap_messages(recent)
+        accepted = [message for message in wrapped if not _has_id_in(message.item, self._rejected)]
+        bridge = Message(MessageKind.BRIDGE, hide_from_message_stream(AIMessage(rules.BRIDGE), self._config))
+        messages = accepted + self._build_missing_messages(accepted)
+        arranged = ordering.arrange_messages(messages, bridge, self._build_text_message)
+        return list(map(unwrap_message, arranged))
+
+    def fall_back_to_notice(self) -> bool:
+        """Replace restored calls with a notice after the provider rejected them. Return False if that is impossible."""
+        restored = self._filter_tail(MessageKind.RESTORED, MessageKind.EARLIER)
+        if self._rejected or not self._is_editable or not (restored or self.additions.calls):
+            return False
+        self._rejected = restored
+        self._is_unchanged = False
+        self.additions = self.additions.as_note().with_lines(_collect_notices(restored))
+        return True
+
+    def finish(self) -> list[Any]:
+        """Return the state update that makes the stored messages match what the model received."""
+        self._pending_replays.pop(self._agent_key, None)
+        if self._run_key is not None:
+            _STARTED_RUNS.add(self._run_key)
+        if not self._is_editable:
+            return [message.item for message in self._build_missing_messages(wrap_messages(self._stored))]
+        if self._is_unchanged:
+            return []
+        old = self._stored[self._stable_count :]
+        new = self._arrange(old)
+        # The reducer can only replace by id or append, so reordering means rewriting the entire list.
+        if [message.id for message in old] != [message.id for message in new[: len(old)]]:
+            remove_all = hide_from_message_stream(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config)
+            return [remove_all, *self._stored[: self._stable_count], *new]
+        changed = [after for before, after in zip(old, new, strict=False) if after is not before]
+        return [*changed, *new[len(old) :]]
+
+    @property
+    def _is_editable(self) -> bool:
+        """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
+        return all(message.id for message in self._stored[self._stable_count :])
+
+    def _build_missing_messages(self, messages: list[WrappedMessage]) -> list[WrappedMessage]:
+        """Build the results, bridge, notice and calls still missing at step 3, in append order."""
+        in_place = {call.tool_call_id: call for call in self.additions.in_place}
+        added: list[BaseMessage] = []
+        for tool_call in reversed(ordering.find_unanswered_calls(messages)):
+            if (call := in_place.pop(tool_call.tool_call_id, None)) is not None:
+                added.append(self._build_fallback_result(call))
+            else:
+                text = rules.get_placeholder_result()
+                added.append(_build_tool_message(tool_call.name, tool_call.tool_call_id, text, is_error=True))
+        if ordering.needs_bridge([*messages, *wrap_messages(added)]):
+            added.append(AIMessage(rules.BRIDGE))
+        if self.additions.note:
+            added.append(HumanMessage(self.additions.note))
+        for calls in _group_by_turn(self.additions.calls):
+            added += [_build_replay_message(calls, ()), *map(self._build_fallback_result, calls)]
+        return wrap_messages([hide_from_message_stream(message, self._config) for message in added])
+
+    def _build_fallback_result(self, call: MissedCall) -> ToolMessage:
+        if call.error is not None:
+            return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
+        return _build_tool_message(call.name, call.tool_call_id, self.additions.left_out(call), is_error=False)
+
+
+def _get_run_key() -> object:
+    """Identify the graph run by its stream writer, as runs have no id. Return None outside a graph."""
+    try:
+        return get_stream_writer()
+    except (KeyError, RuntimeError):
+        return None
+
+
+def is_replayed_call(state: Any, tool_call_id: str | None) -> bool:
+    """Step 2: return whether a tool call comes from a replay message, in which case the tool must not run."""
+    for message in reversed(get_messages(state)):
+        if any(call["id"] == tool_call_id for call in getattr(message, "tool_calls", ())):
+            return REPLAY_KEY in message.response_metadata
+    return False
+
+
+def find_replayed_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
+    """Step 2: return the call with its recorded result, or None if another process started the replay."""
+    return _PENDING_REPLAYS.get(fence, BoundedDict(0)).get(get_agent_key(config), {}).get(tool_call_id or "")
+
+
+def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
+    """Split earlier-turn from current-turn calls, which go on opposite sides of the user message."""
+    earlier = [call for call in calls if call.is_earlier]
+    current = [call for call in calls if not call.is_earlier]
+    return [group for group in (earlier, current) if group]
+
+
+def _collect_notices(restored: Sequence[BaseMessage], *, only_closed: bool = False) -> list[str]:
+    replay_metadata = [
+        message.response_metadata[REPLAY_KEY][call["id"]]
+        for message in restored
+        for call in getattr(message, "tool_calls", ())
+    ]
+    return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_closed]
+
+
+def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
+    in_place_ids = {call.tool_call_id for call in in_place}
+    tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
+    replay_metadata = {}
+    for call in calls:
+        success = call.call_id if call.error is None else None
+        replay_metadata[call.tool_call_id] = {
+            "note": call.note,
+            "in_place": call.tool_call_id in in_place_ids,
+            "success": success,
+            "closed": call.is_closed,
+        }
+    return AIMessage("", tool_calls=tool_calls, response_metadata={REPLAY_KEY: replay_metadata})
+
+
+def _build_tool_message(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
+    status = "error" if is_error else "success"
+    metadata = {FENCED_RESULT: True}
+    return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata=metadata)
+
+
+def _are_identical(messages: Sequence[Any], others: Sequence[Any]) -> bool:
+    return len(messages) == len(others) and all(map(is_, messages, others))
+
+
+def _has_id_in(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
+    return any(message.id == other.id for other in others)

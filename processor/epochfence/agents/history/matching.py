@@ -1,0 +1,65 @@
+"""Check whether a tool call or result in a chat history corresponds to one in the log.
+
+Frameworks reformat both, so equality is too strict: the logged result `{"seat": 12}` may appear as "Booking(seat=12)".
+A result that the application wrote instead, such as "Stopped", must not match.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from epochfence.agents.history.rules import AskedCall, without_notes
+
+_WORD = re.compile(r"\w+")
+_SHORT_VALUE_MAX_WORDS = 3
+_MARKUP = re.compile(r"""["'][\w .-]++["']:|\b\w++[:=(]|</?\w++>""")
+"""Matches field names, class names and XML tags."""
+_BLOCK_TYPES = {"text", "input_text", "output_text"}
+_ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
+
+
+def is_same_call(requested: AskedCall, logged: AskedCall) -> bool:
+    """Match a model's call to a logged one, which omits unlogged arguments and includes defaults."""
+    if (requested.tool_call_id, requested.name) != (logged.tool_call_id, logged.name):
+        return False
+    return _shared_fields_match(requested.arguments, logged.arguments)
+
+
+def _shared_fields_match(requested: Any, logged: Any) -> bool:
+    if isinstance(requested, Mapping) and isinstance(logged, Mapping):
+        return all(_shared_fields_match(requested[name], logged[name]) for name in requested.keys() & logged.keys())
+    if isinstance(requested, list) and isinstance(logged, list):
+        return len(requested) == len(logged) and all(map(_shared_fields_match, requested, logged))
+    return bool(requested == logged)
+
+
+def contains_return_value(result: Any, return_value: Any) -> bool:
+    """Return whether a result contains every word and number of the tool's return value, in any format.
+
+    A short value can match by accident ("booked" in "not booked"), so it may be surrounded by markup only.
+    """
+    expected = _extract_words(_iter_strings(return_value))
+    texts = list(_iter_strings(result))
+    if not expected:
+        return not _extract_words(texts)
+    if not expected <= _extract_words(texts):
+        return False
+    if len(expected) > _SHORT_VALUE_MAX_WORDS:
+        return True
+    extra_words = _extract_words(_MARKUP.sub(" ", text) for text in texts) - expected
+    return extra_words <= _BLOCK_TYPES
+
+
+def _iter_strings(value: Any) -> Iterator[str]:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for part in value:
+            yield from _iter_strings(part)
+    else:
+        yield _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(str(value)))
+
+
+def _extract_words(texts: Iterable[str]) -> set[str]:
+    return {word for text in texts for word in _WORD.findall(text.lower())} - {"none", "null"}
