@@ -20,6 +20,7 @@ from typing import Any
 
 from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
 from epochfence.agents.tool_errors.stored_responses import StoredMapping, restore_response, serialize_response
+from epochfence.agents.values.classes import resolve_moved_module
 from epochfence.agents.values.serialization import Shape, needs_annotation, pack_value, unpack_value
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.clients.tool_errors.classification import classify
@@ -190,9 +191,9 @@ def _iter_candidate_classes(
     subclasses = dict.fromkeys(cls for base in bases for cls in _iter_subclasses(base))
     same_name = [cls for cls in subclasses if cls.__qualname__ == stored.get("class")]
     has_predicate = not all(isinstance(matcher, type) for matcher in declared)
-    yield from _merge_botocore_classes([cls for cls in same_name if cls.__module__ == stored.get("module")])
+    yield from _merge_botocore_classes([cls for cls in same_name if _is_defined_in(cls, stored.get("module"))])
     if has_predicate:
-        yield from _find_loaded([stored.get("module"), stored.get("class")])
+        yield from _find_loaded(stored.get("module"), stored.get("class"))
     # Match by name alone if a deploy moved the class and the name is unambiguous, or if an old record has no module.
     if "module" not in stored or len({cls.__module__ for cls in same_name}) == 1:
         yield from _merge_botocore_classes(same_name)
@@ -202,14 +203,17 @@ def _iter_candidate_classes(
 
 
 def _iter_loaded_classes(stored: dict[str, Any]) -> Iterator[type[BaseException]]:
-    for name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
-        yield from _find_loaded(name)
+    for module, name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
+        yield from _find_loaded(module, name)
 
 
-def _find_loaded(name: list[Any]) -> list[type[BaseException]]:
-    return _merge_botocore_classes(
-        [cls for cls in _iter_subclasses(Exception) if [cls.__module__, cls.__qualname__] == name]
-    )
+def _find_loaded(module: str | None, name: str | None) -> list[type[BaseException]]:
+    classes = [cls for cls in _iter_subclasses(Exception) if cls.__qualname__ == name and _is_defined_in(cls, module)]
+    return _merge_botocore_classes(classes)
+
+
+def _is_defined_in(cls: type, logged_module: str | None) -> bool:
+    return logged_module is not None and cls.__module__ in (logged_module, resolve_moved_module(logged_module))
 
 
 def _merge_botocore_classes(same_name: list[type[BaseException]]) -> list[type[BaseException]]:

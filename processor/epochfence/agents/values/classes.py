@@ -125,14 +125,16 @@ def get_short_name(name: str) -> str:
     return name.partition(":")[2].rpartition(".")[2]
 
 
+def resolve_moved_module(module: str) -> str:
+    """Return the current name of a module that an older release of epochfence logged."""
+    package, _, path = module.partition(".")
+    return f"{package}.{MOVED[path]}" if package == "epochfence" and path in MOVED else module
+
+
 def find_class(name: str, namespace: Mapping[str, Any]) -> type | None:
     """Resolve a logged class name without importing anything. A class that has moved is looked up in `namespace`."""
     module, _, path = name.partition(":")
-    modules: tuple[str, ...] = (module,)
-    if module in _MAIN_MODULE_NAMES:
-        modules = _MAIN_MODULE_NAMES
-    elif module.startswith("epochfence.") and (new_path := MOVED.get(module.removeprefix("epochfence."))):
-        modules = (f"epochfence.{new_path}",)
+    modules = _MAIN_MODULE_NAMES if module in _MAIN_MODULE_NAMES else (resolve_moved_module(module),)
     candidates = [_resolve_path(sys.modules.get(module_name), path) for module_name in modules]
     if "<locals>" in path:
         candidates.append(_CLASS_BY_NAME.get(name))
