@@ -15,6 +15,7 @@ from starlette.routing import Route
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.messages import SENDER_KEYS, OversizedLine, read_lines, to_line
 from epochfence.mcp_proxy.transport.session import PassThrough, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.url_server import UrlServer
@@ -157,7 +158,7 @@ def test_a_refused_greeting_says_why(response: Response, kind: type[Exception], 
 
     async def scene(url: str) -> None:
         async with session_with(url, None) as session:
-            await session.perform_handshake(None)
+            await initialize_session(session)
 
     with web(answer) as origin, pytest.raises(kind, match=text):
         asyncio.run(scene(f"{origin}/mcp"))
@@ -182,7 +183,7 @@ def test_an_undo_gets_the_headers_of_its_arguments_from_a_server_without_session
 
     async def scene(url: str) -> list[str]:
         async with session_with(url, None) as session:
-            await session.perform_handshake(None)
+            await initialize_session(session)
             answers = await asyncio.gather(*(session.call_tool("drop", {"region": one}) for one in ("eu", "zürich")))
         return [one.result["content"][0]["text"] for one in answers]
 

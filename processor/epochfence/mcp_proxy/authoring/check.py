@@ -23,6 +23,7 @@ from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
 from epochfence.mcp_proxy.config import Config, ToolConfig, parse_config, read_config
 from epochfence.mcp_proxy.json_paths import uses_root
 from epochfence.mcp_proxy.state_directory import get_daemon_files
+from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.messages import UpstreamServer
 from epochfence.mcp_proxy.transport.servers import Handshake, create_server, with_user
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session, SessionFence
@@ -55,7 +56,7 @@ async def open_session(
     relay_task = asyncio.create_task(session.relay())
     try:
         async with timeout(_HANDSHAKE_TIMEOUT_S):
-            await session.perform_handshake(None)
+            await initialize_session(session)
         yield session
     except ServerGoneError:
         command = shlex.join(config.server.command or [config.server.url or ""])

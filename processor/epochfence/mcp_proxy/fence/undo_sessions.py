@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.servers import Handshake, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
@@ -110,7 +111,7 @@ class UndoSessionPool:
         relay_task = self._tasks.spawn(session.relay())
         try:
             async with timeout(_HANDSHAKE_TIMEOUT_S):
-                await session.perform_handshake(client.session)
+                await initialize_session(session, client.session)
         except BaseException:
             await session.close()
             relay_task.cancel()

@@ -24,9 +24,7 @@ from epochfence.mcp_proxy.transport.messages import (
     INVALID_REQUEST,
     METHOD_NOT_FOUND,
     PARSE_ERROR,
-    PROXY_CLIENT_INFO,
     PROXY_ID_PREFIX,
-    SENDER_KEYS,
     TRANSPORT_ERROR,
     VERSION_KEY,
     OversizedLine,
@@ -34,7 +32,6 @@ from epochfence.mcp_proxy.transport.messages import (
     ServerResponse,
     TransportFault,
     UpstreamServer,
-    build_notification,
     build_request,
     build_response,
     build_rpc_error,
@@ -54,7 +51,6 @@ from epochfence.system.tasks import RunningTasks
 
 USER_INPUT_TIMEOUT_S = 1_800
 """How long a user has to respond when the server requests input. The call's deadline is paused meanwhile."""
-_DISCOVER_TIMEOUT_S = 15.0
 _TASK_METHODS = ("tasks/get", "tasks/cancel")
 _TOOL_METHODS = ("tools/call", "tools/list")
 _MAX_PASSTHROUGH_TASKS = 1_000
@@ -702,36 +698,6 @@ class Session:
         if get_transport_fault(response.message) is TransportFault.SIGN_IN:
             raise SignInNeededError(response.message["error"].get("message"))
         return response
-
-    async def perform_handshake(self, previous_session: "Session | None") -> None:
-        """Initialize a clientless session, using the protocol version of `previous_session` if given.
-
-        Raises SignInNeededError, ServerGoneError, or EpochfenceError if the server rejects the handshake.
-        """
-        if previous_session is not None and previous_session.sender_meta:
-            self.sender_meta = previous_session.sender_meta
-            return
-        version = "2025-06-18"
-        if previous_session is not None and previous_session.initialize_params:
-            version = previous_session.initialize_params.get("protocolVersion", version)
-        params = {"protocolVersion": version, "capabilities": {}, "clientInfo": PROXY_CLIENT_INFO}
-        response = await self.send_proxy_request("initialize", params)
-        if "error" not in response.message:
-            await self._server.send(to_line(build_notification("notifications/initialized")))
-        elif not await self._try_sessionless_protocol():
-            raise EpochfenceError(
-                f"the server refuses a session: {get_object(response.message, 'error').get('message')}"
-            )
-
-    async def _try_sessionless_protocol(self) -> bool:
-        """Switch to MCP 2026-07-28 if the server supports it, and return whether it does."""
-        self.sender_meta = dict(zip(SENDER_KEYS, ("2026-07-28", {}, PROXY_CLIENT_INFO), strict=True))
-        with suppress(TimeoutError, ServerGoneError):
-            async with timeout(_DISCOVER_TIMEOUT_S):
-                if "error" not in (await self.send_proxy_request("server/discover", {})).message:
-                    return True
-        self.sender_meta = {}
-        return False
 
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 
