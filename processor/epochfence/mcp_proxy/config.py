@@ -97,60 +97,59 @@ class _TomlTable(BaseModel):
 
 
 class ToolConfig(_TomlTable):
-    """The rules for one fenced tool."""
+    """A `[tools.NAME]` table: the rules for one fenced tool."""
 
     in_doubt: Literal["undo", "finish"] = "undo"
-    """The end of a call whose client waits no longer. "undo": it is undone, or escalated if the tool has
-    no undo. "finish": it runs to its end, its effect is kept, and the model is told."""
+    """What happens once the client stops waiting for a call. "undo": undo it, or escalate if the tool has no undo.
+    "finish": let it complete, keep its effect, and notify the model."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
-    """The deadline of a call, after which it is undone. A call that is finished only waits this long for its start."""
+    """The call is undone after this timeout. With `in_doubt = "finish"`, it limits only the wait to start the call."""
     max_timeout_s: float | None = Field(default=None, gt=0, le=7 * 86_400)
-    """The server's progress starts `timeout_s` anew, up to this time in all. For a call that is finished: after this
-    time, its client reads that it is still under way."""
+    """Progress notifications restart `timeout_s`, up to this total. With `in_doubt = "finish"`, this is when the client
+    is told that the call is still running."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
-    """Time in which a call without an answer may still take effect. The default is the server's `settle_s`."""
+    """How long a call without a result may still take effect. Defaults to the server's `settle_s`."""
     resource: Annotated[
         list[str] | dict[str, list[str]], BeforeValidator(_normalize_resources), AfterValidator(_validate_template)
     ] = []
-    """Names or paths. Calls with a common value run one after another. A table says the kind of each thing, and
-    then the kinds must be equal too."""
+    """Names or paths for what a call changes. Calls that share a value run one at a time. In table form, such as
+    `{ file = "$.arguments.path" }`, the key must match too."""
     undo: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect."""
     undo_arguments: ArgumentsTemplate = {}
     undo_covers: list[str] | None = None
-    """The arguments that `undo` is right for. If a call has another one, such as `overwrite`, the call is escalated."""
+    """The arguments whose effects `undo` reverses. A call with any other, such as `overwrite`, is escalated instead."""
     undo_only_if: dict[str, Any] = {}
-    """Argument -> the one value that `undo` and `undo_new` are right for. With `?` after its name, a call may also
-    leave the argument out."""
+    """Argument values required for `undo` and `undo_new` to apply. A name ending in `?` may also be omitted."""
     undo_new: str | None = Field(default=None, min_length=1)
-    """The tool that removes the effect if `before` has found nothing."""
+    """Replaces `undo` if `before` found nothing, meaning that the call created the data."""
     undo_new_arguments: ArgumentsTemplate = {}
     needs_answer: Pattern | None = None
-    """If set, the undo runs only after a successful answer that matches this. Otherwise the call is escalated."""
+    """If set, the undo runs only after a successful result that matches. Otherwise the call is escalated."""
     absent: Pattern | None = None
-    """If an error of the undo matches this, there is nothing to undo."""
+    """Matches errors from the undo tool that mean there is nothing to undo."""
     undo_failed: Pattern | None = None
-    """If a successful answer of the undo matches this, the effect is still there. Default: "Error …"."""
+    """Matches nominally successful undo results that mean the effect remains. Default: "Error …"."""
     harmless: Pattern | None = None
-    """If an error of this tool matches this, the tool had no effect. After any other error its effect is in doubt."""
+    """Matches errors that mean the call had no effect. Any other error then leaves the call in doubt."""
     refused: Pattern | None = None
-    """If a successful answer of this tool matches this, the tool had no effect."""
+    """Matches nominally successful results that mean the call had no effect."""
     doubtful: Pattern | None = None
-    """If an error of this tool matches this, its effect is in doubt, and the call is undone."""
+    """Matches errors that leave the call in doubt, so that it is undone."""
     key: Annotated[str, AfterValidator(_validate_path)] | None = None
-    """The identity of an effect. A second call with the same key gets the result of the first one."""
+    """The idempotency key. A second call with the same key gets the result of the first."""
     before: str | None = Field(default=None, min_length=1)
     """A tool that reads the data that this tool will overwrite."""
     before_arguments: ArgumentsTemplate = {}
     before_absent: Pattern | None = None
-    """If this matches an error of `before`, or the whole text of its answer, there was nothing."""
+    """Matches an error from `before`, or its entire result text, that means the data does not exist."""
     lookup: str | None = Field(default=None, min_length=1)
-    """A tool that finds the call's effect if the answer was lost. Its answer takes the place of the lost one."""
+    """A tool that finds the call's effect if the result was lost. Its result replaces the lost one."""
     lookup_arguments: ArgumentsTemplate = {}
     lookup_absent: Pattern | None = None
-    """If this matches an error or an answer of `lookup`, it has found nothing. Default: see `lookups`."""
+    """Matches an error or result from `lookup` that means "not found". See `fence.lookups` for the default."""
     unlogged: list[str] | None = None
-    """The arguments that are masked in all that is stored. `[]` also turns off the masking by name and schema."""
+    """Arguments to mask in all stored data. `[]` also disables automatic masking by name and schema."""
 
     @model_validator(mode="after")
     def _reject_paths_to_unlogged_arguments(self) -> "ToolConfig":
@@ -192,7 +191,6 @@ class ToolConfig(_TomlTable):
 
     @property
     def has_undo(self) -> bool:
-        """Whether an undo tool is configured."""
         return self.undo is not None or self.undo_new is not None
 
     @cached_property
@@ -219,7 +217,7 @@ class OAuth(_TomlTable):
     """A name for the login. Configs with the same URL and the same `account` share it."""
     scopes: list[str] | None = None
     client_id: str | None = Field(default=None, min_length=1)
-    """A client that was registered by hand, for a provider that registers none by itself."""
+    """A pre-registered client, for providers without dynamic client registration."""
     client_secret: str | None = None
     issuer: str | None = None
     redirect_uri: str | None = None
@@ -235,32 +233,31 @@ class OAuth(_TomlTable):
 
 
 class ServerConfig(_TomlTable):
-    """The real server: a command or a URL."""
+    """The `[server]` table: the upstream server, given as a command or a URL."""
 
     name: str = Field(pattern=r"^[\w.-]{1,64}$")
-    """The prefix of its tools in the log. Machines with the same name share their open calls."""
+    """Prefixes tool names in the event log. Machines that use the same name share their open calls."""
     command: list[str] | None = Field(default=None, min_length=1)
     env: dict[str, str] = {}
-    """Variables for the command, besides the client's. `${NAME}` is a variable from the client's environment."""
+    """Added to the client's environment for the command. `${NAME}` expands to a variable of the client."""
     account: list[str] | None = None
-    """The variables that tell one account from another. By default the variables are judged by their names."""
+    """The environment variables that identify the backend account. By default, guessed from their names."""
     url: str | None = Field(default=None, pattern=r"^https?://[^\s/]")
     headers: dict[str, str] = {}
     """Sent with each request to the URL. `${NAME}` is a variable from the client's environment."""
     oauth: OAuth = OAuth()
     other_tools: Literal["pass", "finish"] = "pass"
-    """The treatment of the calls of a tool without a table. With "finish", only tools that read pass through."""
+    """How to handle tools without a `[tools.NAME]` table. With "finish", only read-only tools bypass the fence."""
     doubtful: Pattern | None = None
     """The default of `ToolConfig.doubtful`."""
     linger_s: float = Field(default=60, ge=0, le=86_400)
-    """Time for which a call may run on after its client has gone or its deadline is over. Then it is undone without an
-    answer."""
+    """How long to wait for a late result after a timeout or disconnect, before undoing the call without one."""
     settle_s: float = Field(default=10, ge=0, le=86_400)
-    """Time in which a dead server's call may still have an effect elsewhere. After it, the call is undone again."""
+    """How long a call may still take effect downstream after its server dies. The undo is then repeated."""
     on_attention: str | None = Field(default=None, pattern=r"^[^\x00]*[^\s\x00][^\x00]*$")
     """A shell command for each call that needs an operator, as with `epochfence watch --exec`."""
     all_clear: bool = False
-    """Whether `on_attention` also runs when a call needs an operator no longer."""
+    """Whether `on_attention` also runs when a call no longer needs an operator."""
 
     @model_validator(mode="after")
     def _validate_command_or_url(self) -> "ServerConfig":
