@@ -39,13 +39,8 @@ def _should_use_legacy_log_path(log_path: Path, config_path: Path) -> bool:
     This applies if the log already exists there, or can be created only there.
     """
     legacy_path = config_path.resolve().parent / log_path
-    if legacy_path.exists():
-        return True
-    return (
-        not os.path.lexists(log_path)
-        and not os.access(log_path.parent, os.W_OK)
-        and os.access(legacy_path.parent, os.W_OK)
-    )
+    is_usable_in_cwd = os.path.lexists(log_path) or os.access(log_path.parent, os.W_OK)
+    return legacy_path.exists() or (not is_usable_in_cwd and os.access(legacy_path.parent, os.W_OK))
 
 
 def compute_context_digests(environment: dict[str, str]) -> list[str]:
@@ -53,7 +48,5 @@ def compute_context_digests(environment: dict[str, str]) -> list[str]:
     variables = sorted(environment.items())
     settings = [(name, value) for name, value in variables if _DAEMON_VARIABLES.fullmatch(name)]
     log_vars = [(name, value) for name, value in variables if _LOG_VARIABLES.fullmatch(name)]
-    return [
-        hashlib.sha256(ascii(part).encode()).hexdigest()[:16]
-        for part in (log_vars, [settings, read_process_attributes()])
-    ]
+    context = [settings, read_process_attributes()]
+    return [hashlib.sha256(ascii(part).encode()).hexdigest()[:16] for part in (log_vars, context)]

@@ -73,9 +73,10 @@ class Daemon:
         fence_task = asyncio.create_task(fence.run())
         # Clients connect under the start lock, so holding it keeps them out between the last idle check and shutdown.
         with self._files.start_lock.open("w") as lock:
-            while not (
-                await self._wait_until_idle(fence) and try_lock(lock) and await self._is_still_idle(fence, listener)
-            ):
+            while True:
+                is_locked = await self._wait_until_idle(fence) and try_lock(lock)
+                if is_locked and await self._is_still_idle(fence, listener):
+                    break
                 unlock(lock)
             accept_task.cancel()
             address = listener.getsockname()
@@ -118,10 +119,9 @@ class Daemon:
 
     async def _serve_client(self, client_socket: socket.socket) -> None:
         """Read the client's handshake, run its session, and send it an exit status."""
+        loop = asyncio.get_running_loop()
         try:
-            stderr_fd, *inherited_fds = await asyncio.get_running_loop().run_in_executor(
-                None, _receive_fds, client_socket
-            )
+            stderr_fd, *inherited_fds = await loop.run_in_executor(None, _receive_fds, client_socket)
         except ConnectionError:
             # The connection was only a liveness probe.
             client_socket.close()
@@ -138,10 +138,10 @@ class Daemon:
             fd_pairs = tuple(zip(payload.get("files", []), inherited_fds, strict=True))
             # Only the HTTP listener (`--listen`) requests an exit reason.
             handshake = handshake._replace(over_http=wants_exit_reason, inherited_fds=fd_pairs)
+            # `passed` is the user name and token that the listener forwards for its client.
             handshake = with_user(read_config(self._config_path).server, handshake, payload.get("passed"))
-            await self._run_session(
-                handshake, reader, writer, partial(_warn, stderr_fd), observe=bool(payload.get("observe"))
-            )
+            warn = partial(_warn, stderr_fd)
+            await self._run_session(handshake, reader, writer, warn, observe=bool(payload.get("observe")))
             exit_status = b"0"
         except (EpochfenceError, ConnectionError, ValueError) as error:
             log.warning("a client was not served", why=str(error))
@@ -204,8 +204,14 @@ class Daemon:
             warn(f"{notice}\n")
         if isinstance(server, ServerProcess):
             self._lingering_servers.pids[session] = server.pid
+        await self._relay_until_closed(session, reader, fence, config.server.linger_s)
+        warnings.detach_client()
+
+    async def _relay_until_closed(
+        self, session: Session, reader: asyncio.StreamReader, fence: "ProxyFence", linger_s: float
+    ) -> None:
         server_relay = asyncio.create_task(session.relay())
-        client_relay = asyncio.create_task(_relay_client_input(reader, session, config.server.linger_s))
+        client_relay = asyncio.create_task(_relay_client_input(reader, session, linger_s))
         await asyncio.wait([server_relay, client_relay], return_when=asyncio.FIRST_COMPLETED)
         if not client_relay.done():
             # The server exited first. Deliver the outstanding responses before disconnecting the client.
@@ -217,11 +223,10 @@ class Daemon:
             # The client disconnected first. Let its calls return, because their undos may need the results.
             session.detach_client()
             session.cancel_all()
-            await fence.drain_session(session, config.server.linger_s)
+            await fence.drain_session(session, linger_s)
         await self._lingering_servers.close(session)
         await asyncio.wait([server_relay], timeout=_DRAIN_TIMEOUT_S)
         server_relay.cancel()
-        warnings.detach_client()
 
 
 def _warn(stderr_fd: int, line: str) -> None:

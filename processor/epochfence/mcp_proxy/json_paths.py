@@ -60,9 +60,8 @@ def parse_path(path: str) -> tuple[str, ...]:
     while position < len(path.removesuffix("?")):
         match = _SEGMENT.match(path, position)
         if match is None:
-            raise PathError(
-                f"{path!r} is not understood from {path[position:]!r} on: write .name, [0], [*] or ['any name']"
-            )
+            rest = path[position:]
+            raise PathError(f"{path!r} is not understood from {rest!r} on: write .name, [0], [*] or ['any name']")
         segments.append(match[1] or match[2] or match[3])
         position = match.end()
     if not segments or segments[0] not in ROOTS:
@@ -100,10 +99,8 @@ def fill_template(template: Any, roots: dict[str, Any]) -> Any:
     if isinstance(template, dict) and IN in template:
         return _extract_first_group(fill_template(template[IN], roots), template[MATCH])
     if isinstance(template, dict):
-        filled = {name: fill_template(value, roots) for name, value in template.items()}
-        filled = {
-            name: value for name, value in filled.items() if value is not MISSING or not is_optional(template[name])
-        }
+        filled = {key: fill_template(value, roots) for key, value in template.items()}
+        filled = {key: value for key, value in filled.items() if value is not MISSING or not is_optional(template[key])}
         return MISSING if MISSING in filled.values() else filled
     if isinstance(template, list):
         items = [fill_template(value, roots) for value in template]
@@ -112,7 +109,6 @@ def fill_template(template: Any, roots: dict[str, Any]) -> Any:
 
 
 def fill_each(template: Any, items: list[Any], roots: dict[str, Any]) -> Any:
-    """Fill the template once for each item."""
     filled = [fill_template(template, {**roots, "item": item}) for item in items]
     return MISSING if MISSING in filled else filled
 
@@ -130,8 +126,7 @@ def _resolve(value: Any, segments: Sequence[str]) -> Any:
     """Follow the path segments from `value`. Return MISSING if the path does not exist."""
     if not segments or value is MISSING:
         return value
-    segment = segments[0]
-    rest = segments[1:]
+    segment, *rest = segments
     if isinstance(value, list):
         if segment == "*":
             items = [_resolve(item, rest) for item in value]

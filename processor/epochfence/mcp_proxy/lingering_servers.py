@@ -29,9 +29,8 @@ class LingeringServers:
 
     async def wait_for_closing(self, account: Account) -> None:
         """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
-        if tasks := [
-            task for previous, task in self._closing.items() if previous.account.stable_name == account.stable_name
-        ]:
+        tasks = [task for session, task in self._closing.items() if session.account.stable_name == account.stable_name]
+        if tasks:
             await asyncio.wait(tasks)
 
     def build_notices(self, session: Session) -> list[str]:
@@ -56,7 +55,8 @@ class LingeringServers:
         if error := get_object(response, "error"):
             return to_line(response | {"error": error | {"message": " ".join([str(error.get("message")), *notices])}})
         result = get_object(response, "result")
-        if not isinstance(result.get("content"), list) or (sent_notices >= {*notices} and not result.get("isError")):
+        is_tool_result = isinstance(result.get("content"), list)
+        if not is_tool_result or (sent_notices.issuperset(notices) and not result.get("isError")):
             return line
         sent_notices.update(notices)
         return to_line(result_notices.append_notices(response, notices))
@@ -64,6 +64,5 @@ class LingeringServers:
     async def report_failed_start(self, session: Session) -> None:
         """If the server exited before its first response, send the client an error for `annotate` to add notices to."""
         if session.handshake_request_id is not None and self.build_notices(session):
-            await session.send_to_client(
-                to_line(build_rpc_error(session.handshake_request_id, TRANSPORT_ERROR, "The server has ended."))
-            )
+            error = build_rpc_error(session.handshake_request_id, TRANSPORT_ERROR, "The server has ended.")
+            await session.send_to_client(to_line(error))

@@ -27,6 +27,7 @@ from epochfence.system.inherited_state import list_inherited_fds, read_inherited
 from epochfence.system.locks import wait_for_lock
 
 END_MARKER = b"\0"
+_DAEMON = "epochfence.mcp_proxy.daemon"
 _CHUNK_BYTES = 1 << 16
 
 
@@ -49,10 +50,8 @@ def run_pipe(config_path: Path, *, observe: bool = False) -> int:
                 trailer += marker + after_marker
     if len(trailer) > 1:
         return int(trailer[1:])
-    print(
-        f"epochfence: the process that holds the fence has ended: see {files.shared_directory}*/{files.log.name}",
-        file=sys.stderr,
-    )
+    log_glob = f"{files.shared_directory}*/{files.log.name}"
+    print(f"epochfence: the process that holds the fence has ended: see {log_glob}", file=sys.stderr)
     return 1
 
 
@@ -134,15 +133,8 @@ def _start_daemon(config_path: Path, files: DaemonFiles, environment: dict[str, 
     """Start the daemon and wait until it is listening. Raises EpochfenceError if startup fails."""
     read_end, write_end = os.pipe()
     arguments = [str(config_path.resolve()), str(write_end), str(files.directory.absolute())]
-    with files.log.open("ab") as log_file:
-        launcher = start_module(
-            "epochfence.mcp_proxy.daemon",
-            arguments,
-            pass_fds=[write_end],
-            stdout=log_file,
-            stderr=log_file,
-            env=environment,
-        )
+    with files.log.open("ab") as log:
+        launcher = start_module(_DAEMON, arguments, pass_fds=[write_end], stdout=log, stderr=log, env=environment)
     # The launcher exits right after forking the daemon.
     launcher.wait()
     os.close(write_end)

@@ -67,21 +67,15 @@ class DaemonFiles:
             self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.start_lock.touch()
         except OSError as error:
-            reason = f"{error.filename}: {error.strerror}"
-            raise UsageError(
-                f"the fence must store its open calls, and cannot write {reason}: see XDG_STATE_HOME"
-            ) from None
+            reason = f"cannot write {error.filename}: {error.strerror}"
+            raise UsageError(f"the fence must store its open calls, and {reason}: see XDG_STATE_HOME") from None
         return self
 
     def list_with_siblings(self) -> "list[DaemonFiles]":
         """Return the directories of all daemons for this config, including this one."""
-        return [
-            DaemonFiles(directory)
-            for directory in [
-                self.shared_directory,
-                *sorted(self.shared_directory.parent.glob(f"{self.shared_directory.name}.*")),
-            ]
-        ]
+        first = self.shared_directory
+        siblings = sorted(first.parent.glob(f"{first.name}.*"))
+        return [DaemonFiles(directory) for directory in (first, *siblings)]
 
     def claim(self, context: list[str]) -> "DaemonFiles":
         """Find or allocate the directory for a client's context. The caller must hold the start lock.
@@ -93,12 +87,14 @@ class DaemonFiles:
         for files in siblings:
             if files._read_context() == context:
                 return files
-        reusable = (
-            files for files in siblings if files._read_context()[:1] in ([], context[:1]) and not files.is_in_use
-        )
+        reusable = (files for files in siblings if files._is_reusable(log_digest=context[0]))
         files = next(reusable, DaemonFiles(self.shared_directory.with_suffix(f".{secrets.token_hex(3)}"))).create()
         replace_file(files._context_file, " ".join(context))
         return files
+
+    def _is_reusable(self, log_digest: str) -> bool:
+        context = self._read_context()
+        return (not context or context[0] == log_digest) and not self.is_in_use
 
     def _read_context(self) -> list[str]:
         return self._context_file.read_text("utf-8").split() if self._context_file.exists() else []

@@ -47,8 +47,6 @@ class OpenCallStatus(NamedTuple):
 
 
 class ConfigStatus(NamedTuple):
-    """The status of one config."""
-
     config: str
     keeper_runs: bool
     """Whether a daemon is running."""
@@ -120,12 +118,12 @@ async def _fetch_open_calls(server_name: str, blocker_by_call_id: dict[str, str 
         records = await connection.calls(is_open)
     return [
         OpenCallStatus(
-            record.call_id,
-            record.tool,
-            record.opened_at_ms,
-            record.runner,
-            _STATE_BY_STATUS.get(record.status, str(record.status)),
-            blocker_by_call_id.get(record.call_id),
+            call_id=record.call_id,
+            tool=record.tool,
+            since_ms=record.opened_at_ms,
+            by=record.runner,
+            state=_STATE_BY_STATUS.get(record.status, str(record.status)),
+            waits=blocker_by_call_id.get(record.call_id),
         )
         for record in sorted(records, key=lambda record: record.opened_at_ms)
     ]

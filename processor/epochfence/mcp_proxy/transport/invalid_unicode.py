@@ -10,7 +10,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
-from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport import messages as rpc
 
 _MASK_PREFIX: Final = b"epochfence-" + secrets.token_hex(6).encode() + b"-"
 """Random, so that it cannot collide with message content."""
@@ -44,7 +44,7 @@ async def mask_stream(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, Non
     async for chunk in chunks:
         split_index = max(chunk.rfind(b'"'), chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1
         # Also flush an oversized buffer. A bad split is harmless then, because the reader rejects the message.
-        if split_index or len(buffer) > messages.MESSAGE_MAX_BYTES:
+        if split_index or len(buffer) > rpc.MESSAGE_MAX_BYTES:
             yield mask_surrogates(bytes(buffer) + chunk[:split_index])
             buffer.clear()
         buffer += chunk[split_index:]

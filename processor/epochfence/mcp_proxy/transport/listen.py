@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates
 from epochfence.mcp_proxy.transport.listen_connection import (
     HttpUser,
@@ -31,16 +31,7 @@ from epochfence.mcp_proxy.transport.listen_connection import (
 from epochfence.mcp_proxy.transport.listen_sessionless import SessionlessHandler
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER, HttpSessionManager
 from epochfence.mcp_proxy.transport.listen_users import METADATA_PATH, UpstreamAuthenticator
-from epochfence.mcp_proxy.transport.messages import (
-    INVALID_REQUEST,
-    METHOD_NOT_FOUND,
-    PARSE_ERROR,
-    TRANSPORT_ERROR,
-    VERSION_KEY,
-    RpcMessage,
-    format_size_error,
-    get_object,
-)
+from epochfence.mcp_proxy.transport.messages import INVALID_REQUEST, TRANSPORT_ERROR, RpcMessage, get_object
 from epochfence.mcp_proxy.transport.servers import Handshake, resolve_headers
 from epochfence.mcp_proxy.transport.token_owners import TOKEN_UPDATE_METHOD, has_authorization_header
 
@@ -108,10 +99,8 @@ class ListenerApp:
                 self._authenticator = None
             else:
                 headers = resolve_headers(server, Handshake(dict(os.environ), "."))
-                if self._authenticator is None or (self._authenticator.url, self._authenticator.headers) != (
-                    server.url,
-                    headers,
-                ):
+                current = self._authenticator
+                if current is None or current.url != server.url or current.headers != headers:
                     self._authenticator = UpstreamAuthenticator(server.url, headers)
             self._config_version = version
         return self._authenticator
@@ -175,14 +164,13 @@ class ListenerApp:
         proxy_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{MCP_PATH}"
         if _is_metadata_request(request):
             return Response(status_code=404) if authenticator is None else await authenticator.fetch_metadata(proxy_url)
-        user = (
-            None
-            if authenticator is None
-            else await authenticator.authenticate(request.headers.get("authorization"), proxy_url)
-        )
-        if user is not None and not isinstance(user, HttpUser):
-            return user
-        rewrite_challenge = partial(authenticator.rewrite_challenge, proxy_url) if authenticator is not None else None
+        user = rewrite_challenge = None
+        if authenticator is not None:
+            user_or_error = await authenticator.authenticate(request.headers.get("authorization"), proxy_url)
+            if not isinstance(user_or_error, HttpUser):
+                return user_or_error
+            user = user_or_error
+            rewrite_challenge = partial(authenticator.rewrite_challenge, proxy_url)
         if is_sessionless:
             return await self._sessionless.handle(request, body, user, rewrite_challenge)
         await self._sessions.handle(request, send, body, user, rewrite_challenge)
@@ -204,15 +192,13 @@ def _build_security_middleware(
         if not _ORIGIN.fullmatch(origin):
             raise UsageError(f"{origin!r} is not an origin: write it without a path, as https://app.example.com")
     hosts = [name + port for name in (*_LOOPBACK_HOSTS, host) for port in ("", ":*")]
-    allowed_origins = [*(f"http://{name}" for name in hosts), *origins]
+    origins = [*(f"http://{name}" for name in hosts), *origins]
     if public_url is not None:
         if not (parts := _PUBLIC_URL.fullmatch(public_url)):
             raise UsageError("--public-url is not a plain URL: write it as https://mcp.example.com/mcp")
         hosts.append(parts["host"])
-        allowed_origins.append(parts["origin"])
-    settings = TransportSecuritySettings(
-        validate_host=not has_token, allowed_hosts=hosts, allowed_origins=allowed_origins
-    )
+        origins.append(parts["origin"])
+    settings = TransportSecuritySettings(validate_host=not has_token, allowed_hosts=hosts, allowed_origins=origins)
     return TransportSecurityMiddleware(settings)
 
 
@@ -227,7 +213,7 @@ def _is_sessionless(request: Request, body: RpcMessage) -> bool:
     if version is not None and version not in HANDSHAKE_PROTOCOL_VERSIONS:
         return True
     is_in_session = SESSION_HEADER in request.headers or body.get("method") == "initialize"
-    return not is_in_session and VERSION_KEY in get_object(get_object(body, "params"), "_meta")
+    return not is_in_session and rpc.VERSION_KEY in get_object(get_object(body, "params"), "_meta")
 
 
 async def _read_body(request: Request) -> tuple[bytes, RpcMessage] | Response:
@@ -237,22 +223,22 @@ async def _read_body(request: Request) -> tuple[bytes, RpcMessage] | Response:
     if not request.headers.get("content-type", "").lower().startswith("application/json"):
         return error_response(415, INVALID_REQUEST, "the Content-Type must be application/json")
     content_length = request.headers.get("content-length", "")
-    if content_length.isdecimal() and int(content_length) > messages.MESSAGE_MAX_BYTES:
-        return error_response(413, INVALID_REQUEST, format_size_error("the message"))
+    if content_length.isdecimal() and int(content_length) > rpc.MESSAGE_MAX_BYTES:
+        return error_response(413, INVALID_REQUEST, rpc.format_size_error("the message"))
     buffer = bytearray()
     async for chunk in request.stream():
         buffer += chunk
-        if len(buffer) > messages.MESSAGE_MAX_BYTES:
-            return error_response(413, INVALID_REQUEST, format_size_error("the message"))
+        if len(buffer) > rpc.MESSAGE_MAX_BYTES:
+            return error_response(413, INVALID_REQUEST, rpc.format_size_error("the message"))
     content = mask_surrogates(bytes(buffer))
     try:
         body = json.loads(content)
     except (ValueError, RecursionError):
-        return error_response(400, PARSE_ERROR, "Parse error")
+        return error_response(400, rpc.PARSE_ERROR, "Parse error")
     if not isinstance(body, dict):
         return error_response(400, INVALID_REQUEST, "the body must be one message")
     if body.get("method") == TOKEN_UPDATE_METHOD:
-        return error_response(400, METHOD_NOT_FOUND, "this method is not for clients")
+        return error_response(400, rpc.METHOD_NOT_FOUND, "this method is not for clients")
     return content, body
 
 
@@ -282,9 +268,8 @@ def serve(
     # Silence the SDK's logger, whose errors include message contents.
     logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)
     app = ListenerApp(config_path, host, token, observe=observe, public_url=public_url, origins=origins)
-    settings = uvicorn.Config(
-        app, host.strip("[]"), int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5
-    )
+    bind_host = host.strip("[]")  # an IPv6 address is written in brackets
+    settings = uvicorn.Config(app, bind_host, int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5)
 
     async def run() -> None:
         await app.require_auth_if_exposed()

@@ -15,16 +15,9 @@ from typing import Any, Final, NamedTuple
 from epochfence.errors import extra
 from epochfence.mcp_proxy.pipe import END_MARKER, connect_to_daemon
 from epochfence.mcp_proxy.state_directory import get_daemon_files
-from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates, unmask_surrogates
-from epochfence.mcp_proxy.transport.messages import (
-    OversizedLine,
-    RpcMessage,
-    build_rpc_error,
-    get_object,
-    get_transport_fault,
-    read_lines,
-)
+from epochfence.mcp_proxy.transport.messages import OversizedLine, RpcMessage, get_object
 
 with extra("mcp-http"):
     from starlette.responses import JSONResponse, Response
@@ -62,7 +55,7 @@ class DaemonConnection:
     async def messages(self) -> AsyncIterator[RpcMessage]:
         """Yield the server's messages until it exits. Lone surrogates are masked, because the SDK rejects them."""
         with suppress(ConnectionError):
-            async for received in read_lines(self._reader):
+            async for received in rpc.read_lines(self._reader):
                 line = _replace_oversized_line(received)
                 if line.startswith(END_MARKER):
                     # The reason follows the marker byte and the one-digit exit code.
@@ -93,23 +86,16 @@ async def open_daemon_connection(
 ) -> DaemonConnection:
     """Connect to the daemon, which starts a server for this client. Raises EpochfenceError."""
     forwarded_user = None if user is None else user._asdict()
-    connect = partial(
-        connect_to_daemon,
-        config_path,
-        get_daemon_files(config_path).create(),
-        observe=observe,
-        wants_exit_reason=True,
-        forwarded_user=forwarded_user,
-    )
-    daemon_socket = await asyncio.get_running_loop().run_in_executor(None, connect)
-    return DaemonConnection(*await asyncio.open_unix_connection(sock=daemon_socket, limit=messages.MESSAGE_MAX_BYTES))
+    files = get_daemon_files(config_path).create()
+    connect = partial(connect_to_daemon, observe=observe, wants_exit_reason=True, forwarded_user=forwarded_user)
+    daemon_socket = await asyncio.get_running_loop().run_in_executor(None, connect, config_path, files)
+    return DaemonConnection(*await asyncio.open_unix_connection(sock=daemon_socket, limit=rpc.MESSAGE_MAX_BYTES))
 
 
 def _encode_json(message: RpcMessage) -> bytes:
     """Encode as UTF-8 JSON without ASCII escaping, which could triple the size and exceed the message limit."""
-    return unmask_surrogates(
-        json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace")
-    )
+    text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
+    return unmask_surrogates(text.encode("utf-8", "backslashreplace"))
 
 
 def json_response(message: RpcMessage, status: int = 200, headers: dict[str, str] | None = None) -> Response:
@@ -122,7 +108,7 @@ def encode_sse_event(message: RpcMessage) -> bytes:
 
 def error_response(status: int, code: int, text: str, request_id: Any = None) -> Response:
     """Build an HTTP response containing a JSON-RPC error."""
-    return json_response(build_rpc_error(request_id, code, text), status)
+    return json_response(rpc.build_rpc_error(request_id, code, text), status)
 
 
 def to_upstream_http_error(response: RpcMessage, rewrite_challenge: ChallengeRewriter | None) -> Response | None:
@@ -134,7 +120,7 @@ def to_upstream_http_error(response: RpcMessage, rewrite_challenge: ChallengeRew
     data = get_object(get_object(response, "error"), "data")
     status = data.get("status")
     headers = {}
-    if get_transport_fault(response) is None or not isinstance(status, int) or status not in _HTTP_ERROR_STATUSES:
+    if rpc.get_transport_fault(response) is None or not isinstance(status, int) or status not in _HTTP_ERROR_STATUSES:
         return None
     if "challenge" in data:
         if rewrite_challenge is None:

@@ -19,6 +19,7 @@ from pydantic import ValidationError
 
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Logger
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.listen_connection import (
     ChallengeRewriter,
     DaemonConnection,
@@ -30,19 +31,7 @@ from epochfence.mcp_proxy.transport.listen_connection import (
     json_response,
     to_upstream_http_error,
 )
-from epochfence.mcp_proxy.transport.messages import (
-    INVALID_REQUEST,
-    PARSE_ERROR,
-    TRANSPORT_ERROR,
-    RpcMessage,
-    build_notification,
-    build_request,
-    build_rpc_error,
-    extract_sender_meta,
-    get_name_parameter,
-    get_object,
-    get_transport_fault,
-)
+from epochfence.mcp_proxy.transport.messages import RpcMessage, get_object
 from epochfence.mcp_proxy.transport.open_requests import (
     OpenRequests,
     RemappedRequest,
@@ -76,7 +65,7 @@ MAX_CONNECTIONS = 200
 PING_INTERVAL_S = 15.0
 """SSE keep-alive interval. A reverse proxy would close a silent stream, which cancels the call."""
 _SCHEMA_CACHE_TTL_S = 30.0
-"""Also used as the timeout for fetching the schemas."""
+_SCHEMA_FETCH_TIMEOUT_S = 30.0
 _SWEEP_INTERVAL_S = 1.0
 _PING: Final = b": ping\n\n"
 _LOG_LEVEL_KEY: Final = "io.modelcontextprotocol/logLevel"
@@ -143,10 +132,8 @@ class _SharedConnection:
         """
         if has_request_reference(message):
             return self._open_requests.find_related(message)
-        log_subscribers = [request for request in self._open_requests if request.wants_logs]
-        return (
-            log_subscribers[0] if message["method"] == "notifications/message" and len(log_subscribers) == 1 else None
-        )
+        subscribers = [request for request in self._open_requests if request.wants_logs]
+        return subscribers[0] if message["method"] == "notifications/message" and len(subscribers) == 1 else None
 
     async def stream_request(self, request: RpcMessage) -> AsyncGenerator[RpcMessage | None, None]:
         """Send a request and yield its related messages, ending with the response. Yield None when a ping is due.
@@ -173,20 +160,18 @@ class _SharedConnection:
             while not has_response:
                 try:
                     async with timeout(ping_interval_s):
-                        message = await remapped.messages.get() or build_rpc_error(
-                            server_id, TRANSPORT_ERROR, connection.close_reason
-                        )
+                        message = await remapped.messages.get()
                 except TimeoutError:
                     yield None
                     continue
+                message = message or rpc.build_rpc_error(server_id, rpc.TRANSPORT_ERROR, connection.close_reason)
                 has_response = "method" not in message
                 yield remapped.remap_for_client(message)
         finally:
             self._open_requests.pop(server_id)
             self._last_active_s = time.monotonic()
             if not has_response:
-                params = {"requestId": server_id}
-                await connection.send(build_notification("notifications/cancelled", params))
+                await connection.send(rpc.build_notification("notifications/cancelled", {"requestId": server_id}))
 
     async def check_param_headers(self, request: RpcMessage, headers: Any) -> InboundLadderRejection | None:
         """Check a tool call's `Mcp-Param-*` headers against the arguments they mirror. Return None if they match."""
@@ -199,14 +184,13 @@ class _SharedConnection:
         has_header = any(header.startswith(MCP_PARAM_HEADER_PREFIX.lower()) for header in headers)
         if request["method"] != "tools/call" or not isinstance(name, str) or not (arguments or has_header):
             return None
-        is_fresh = (
-            self._schemas_fetched_s is not None and time.monotonic() - self._schemas_fetched_s < _SCHEMA_CACHE_TTL_S
-        )
+        fetched_s = self._schemas_fetched_s
+        is_fresh = fetched_s is not None and time.monotonic() - fetched_s < _SCHEMA_CACHE_TTL_S
         # Also refresh before rejecting, in case the mismatch is due to an outdated schema.
         if not is_fresh or validate_mcp_param_headers(self._schemas.get(name), arguments, headers):
             with suppress(TimeoutError):
-                async with timeout(_SCHEMA_CACHE_TTL_S):
-                    self._schemas = await self._fetch_schemas(extract_sender_meta(params["_meta"]))
+                async with timeout(_SCHEMA_FETCH_TIMEOUT_S):
+                    self._schemas = await self._fetch_schemas(rpc.extract_sender_meta(params["_meta"]))
             self._schemas_fetched_s = time.monotonic()
         return validate_mcp_param_headers(self._schemas.get(name), arguments, headers)
 
@@ -215,7 +199,7 @@ class _SharedConnection:
         schemas: dict[str, Any] = {}
         params: dict[str, Any] = {"_meta": meta}
         for _ in range(MAX_TOOL_PAGES):
-            request = build_request(0, "tools/list", params)
+            request = rpc.build_request(0, "tools/list", params)
             received = [message async for message in self.stream_request(request)]
             # The last message is the response.
             result = get_object(received[-1] or {}, "result")
@@ -248,7 +232,7 @@ class SessionlessHandler:
         if (local_response := _respond_locally(request, body)) is not None:
             return local_response
         if (connection := self._get_connection(user)) is None:
-            return error_response(503, TRANSPORT_ERROR, "too many clients have open requests", body["id"])
+            return error_response(503, rpc.TRANSPORT_ERROR, "too many clients have open requests", body["id"])
         try:
             if (rejection := await connection.check_param_headers(body, request.headers)) is not None:
                 return _to_error_response(rejection, body["id"])
@@ -256,17 +240,15 @@ class SessionlessHandler:
             first = await _wait_for_first_message(messages, request.receive)
         except EpochfenceError as error:
             log.warning("a client was not served", why=str(error))
-            return error_response(200, TRANSPORT_ERROR, str(error), body["id"])
+            return error_response(200, rpc.TRANSPORT_ERROR, str(error), body["id"])
         except ConnectionAbortedError:
             return Response(status_code=400)
         if first is None or "method" in first:
-            return StreamingResponse(
-                _encode_sse_stream(first, messages), headers=_STREAM_HEADERS, media_type="text/event-stream"
-            )
+            events = _encode_sse_stream(first, messages)
+            return StreamingResponse(events, headers=_STREAM_HEADERS, media_type="text/event-stream")
         await messages.aclose()
-        return to_upstream_http_error(first, rewrite_challenge) or json_response(
-            first, _choose_http_status(first, body)
-        )
+        http_error = to_upstream_http_error(first, rewrite_challenge)
+        return http_error or json_response(first, _choose_http_status(first, body))
 
     def _get_connection(self, user: HttpUser | None) -> _SharedConnection | None:
         """Get or create the user's connection. At capacity, evict the longest idle, or return None if all are busy."""
@@ -285,10 +267,9 @@ class SessionlessHandler:
         """Periodically close idle connections, until no connections remain."""
         while self._connection_by_user:
             await asyncio.sleep(_SWEEP_INTERVAL_S)
-            for user in [
-                user for user, connection in self._connection_by_user.items() if connection.idle_s > IDLE_TIMEOUT_S
-            ]:
-                self._connection_by_user.pop(user).close()
+            for user, connection in list(self._connection_by_user.items()):
+                if connection.idle_s > IDLE_TIMEOUT_S:
+                    self._connection_by_user.pop(user).close()
 
     def close(self) -> None:
         for connection in self._connection_by_user.values():
@@ -308,15 +289,15 @@ def _respond_locally(request: Request, body: RpcMessage) -> Response | None:
     try:
         JSONRPCRequest.model_validate(body)
     except ValidationError:
-        return error_response(400, INVALID_REQUEST, "the body must be one request or notification")
+        return error_response(400, rpc.INVALID_REQUEST, "the body must be one request or notification")
     if (duplicate := find_duplicated_routing_header(request.headers.items())) is not None:
         return error_response(400, HEADER_MISMATCH, f"the header {duplicate} is there more than once", body["id"])
-    route = classify_inbound_request(body, headers=request.headers, name_param=get_name_parameter(body["method"]))
-    return None if not isinstance(route, InboundLadderRejection) else _to_error_response(route, body["id"])
+    route = classify_inbound_request(body, headers=request.headers, name_param=rpc.get_name_parameter(body["method"]))
+    return _to_error_response(route, body["id"]) if isinstance(route, InboundLadderRejection) else None
 
 
 def _to_error_response(rejection: InboundLadderRejection, request_id: Any) -> Response:
-    response = build_rpc_error(request_id, rejection.code, rejection.message)
+    response = rpc.build_rpc_error(request_id, rejection.code, rejection.message)
     if rejection.data is not None:
         response["error"]["data"] = rejection.data
     return json_response(response, ERROR_CODE_HTTP_STATUS.get(rejection.code, 400))
@@ -325,9 +306,9 @@ def _to_error_response(rejection: InboundLadderRejection, request_id: Any) -> Re
 def _choose_http_status(response: RpcMessage, request: RpcMessage) -> int:
     """Map a JSON-RPC response to an HTTP status. Generic error codes map to 400 only if `_meta` is malformed."""
     code = get_object(response, "error").get("code")
-    if not isinstance(code, int) or get_transport_fault(response) is not None:
+    if not isinstance(code, int) or rpc.get_transport_fault(response) is not None:
         return 200
-    if code in (PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS):
+    if code in (rpc.PARSE_ERROR, rpc.INVALID_REQUEST, INVALID_PARAMS):
         with suppress(ValidationError):
             # `server/discover` needs no other parameters, so this validates `_meta` alone.
             methods.validate_client_request("server/discover", "2026-07-28", {"_meta": request["params"]["_meta"]})

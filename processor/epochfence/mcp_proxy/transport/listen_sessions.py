@@ -4,6 +4,9 @@
 proxy daemon, and so has its own upstream server. The SDK responds to each request on an SSE *stream*, identified by the
 client's request id. Dropped and resumed streams are reported to the daemon, which needs to know whether a result
 reached the model. Requires `epochfence[mcp-http]`.
+
+For example, a client POSTs request 7, which goes upstream as `http-3`. If the connection drops, the call keeps running.
+Its response is buffered on stream "7" and replayed when the client sends a GET with `Last-Event-ID`.
 """
 
 import asyncio
@@ -19,6 +22,7 @@ from pydantic import ValidationError
 
 from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Logger
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
 from epochfence.mcp_proxy.transport.invalid_unicode import unmask_surrogates
 from epochfence.mcp_proxy.transport.listen_connection import (
@@ -30,14 +34,7 @@ from epochfence.mcp_proxy.transport.listen_connection import (
     error_response,
     to_upstream_http_error,
 )
-from epochfence.mcp_proxy.transport.messages import (
-    INVALID_REQUEST,
-    TRANSPORT_ERROR,
-    RpcMessage,
-    build_notification,
-    build_rpc_error,
-    get_object,
-)
+from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, RpcMessage, get_object
 from epochfence.mcp_proxy.transport.open_requests import (
     OpenRequests,
     RemappedRequest,
@@ -78,6 +75,8 @@ _DRAIN_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.02
 _SSE_RETRY_MS = 1_000
 _MAX_STREAMS = 100
+_MAX_COMPLETED_REQUESTS = 100
+_MAX_SEQUENCE_DIGITS = 19
 _MAX_EVENTS_PER_STREAM = 100
 _MAX_STORED_BYTES = 16 << 20
 _REQUEST_CANCELLED = -32800
@@ -123,11 +122,9 @@ class BoundedEventStore(EventStore):
     def find_stream(self, event_id: str) -> _StreamBuffer | None:
         """Return the stream that an event id belongs to, or None if the id is malformed or the stream was evicted."""
         prefix, _, sequence = event_id.partition("-")
-        is_valid_sequence = sequence.isdecimal() and len(sequence) < 20
-        return next(
-            (stream for stream in self._streams.values() if stream.event_id_prefix == prefix and is_valid_sequence),
-            None,
-        )
+        if not sequence.isdecimal() or len(sequence) > _MAX_SEQUENCE_DIGITS:
+            return None
+        return next((stream for stream in self._streams.values() if stream.event_id_prefix == prefix), None)
 
     async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
         """Store an event and return its id, evicting the oldest finished streams when over the limits."""
@@ -142,10 +139,8 @@ class BoundedEventStore(EventStore):
             stream.size_bytes += added_bytes
             self._size_bytes += added_bytes
         while len(self._streams) > _MAX_STREAMS or self._size_bytes > _MAX_STORED_BYTES:
-            oldest = next(
-                (other for other in self._streams.values() if other.is_finished and other is not stream), None
-            )
-            if oldest is None:
+            evictable = (other for other in self._streams.values() if other.is_finished and other is not stream)
+            if (oldest := next(evictable, None)) is None:
                 break
             self.evict(oldest.stream_id)
         return f"{stream.event_id_prefix}-{sequence}"
@@ -187,7 +182,7 @@ class _HttpSession:
         Ids are remapped because some clients use id 1 for every request, so a new request could otherwise receive the
         response to an earlier one.
         """
-        self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_STREAMS)
+        self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_COMPLETED_REQUESTS)
         """Kept so that a cancellation that crosses its response in flight can still be remapped for the fence."""
         self._request_count = 0
         self._http_connection_count = 0
@@ -219,7 +214,7 @@ class _HttpSession:
                 return False
             if self.user.authorization is not None:
                 params = {"authorization": user.authorization}
-                await self._connection.send(build_notification(TOKEN_UPDATE_METHOD, params))
+                await self._connection.send(rpc.build_notification(TOKEN_UPDATE_METHOD, params))
             elif not await self._reconnect_as(user):
                 return False
             self.user = user
@@ -230,23 +225,22 @@ class _HttpSession:
 
         Some servers require a token only once a tool is called, and a daemon connection is bound to one user.
         """
-        connection = None
+        to_close: DaemonConnection | None = None  # the new connection on failure, the old one on success
         has_reconnected = False
         with suppress(TimeoutError, EpochfenceError):
             async with timeout(_INITIALIZE_TIMEOUT_S):
                 while self._open_requests:
                     await asyncio.sleep(_POLL_INTERVAL_S)
-                connection = await self._connect(user)
+                connection = to_close = await self._connect(user)
                 await connection.send(self._initialize_request)
-                response: RpcMessage = await anext(
-                    (message async for message in connection.messages() if "method" not in message), {}
-                )
+                responses = (message async for message in connection.messages() if "method" not in message)
+                response: RpcMessage = await anext(responses, {})
                 if "result" in response and self.close_reason is None and not self.transport.is_terminated:
-                    await connection.send(build_notification("notifications/initialized"))
-                    connection, self._connection = self._connection, connection  # the old connection is closed below
+                    await connection.send(rpc.build_notification("notifications/initialized"))
+                    to_close, self._connection = self._connection, connection
                     has_reconnected = True
-        if connection is not None:
-            connection.close()
+        if to_close is not None:
+            to_close.close()
         return has_reconnected
 
     async def handle(
@@ -258,9 +252,8 @@ class _HttpSession:
         try:
             await self._report_presence()
             if self.close_reason is not None:
-                await error_response(200, TRANSPORT_ERROR, self.close_reason, body.get("id"))(
-                    request.scope, request.receive, send
-                )
+                response = error_response(200, TRANSPORT_ERROR, self.close_reason, body.get("id"))
+                await response(request.scope, request.receive, send)
             elif "method" in body and "id" in body:
                 self.is_disconnected = body["method"] == "initialize"
                 await self._serve_request(request, send, str(body["id"]), rewrite_challenge)
@@ -315,14 +308,11 @@ class _HttpSession:
         try:
             # Discard the events of any earlier request with the same id.
             self._event_store.evict(stream_id)
-            max_delay_s = _HEADER_DELAY_S if self._initialize_request else _INITIALIZE_TIMEOUT_S
-            wrapped_send = (
-                send
-                if rewrite_challenge is None
-                else _wrap_send_with_header_delay(request, send, first_message, rewrite_challenge, max_delay_s)
-            )
+            if rewrite_challenge is not None:
+                max_delay_s = _HEADER_DELAY_S if self._initialize_request else _INITIALIZE_TIMEOUT_S
+                send = _wrap_send_with_header_delay(request, send, first_message, rewrite_challenge, max_delay_s)
             async with self._track_reader(stream_id):
-                await self.transport.handle_request(request.scope, request.receive, wrapped_send)
+                await self.transport.handle_request(request.scope, request.receive, send)
         finally:
             del self._first_messages[stream_id]
             async with self._id_released:
@@ -332,7 +322,7 @@ class _HttpSession:
         """Serve a GET with `Last-Event-ID`: replay the missed events, then continue streaming."""
         stream = self._event_store.find_stream(request.headers["last-event-id"])
         if stream is None:
-            response = error_response(400, INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
+            response = error_response(400, rpc.INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
             await response(request.scope, request.receive, send)
             return
         # The old connection may be half-open, in which case it would keep consuming the stream's events.
@@ -344,9 +334,8 @@ class _HttpSession:
         # arrives in between.
         headers = [header for header in request.scope["headers"] if header[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
         async with self._track_reader(stream.stream_id):
-            await self._report_stream_state(
-                stream.stream_id, [*self._completed_requests, *self._open_requests], is_open=True
-            )
+            requests = [*self._completed_requests, *self._open_requests]
+            await self._report_stream_state(stream.stream_id, requests, is_open=True)
             await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
         self.is_disconnected = not stream.is_finished
 
@@ -390,9 +379,8 @@ class _HttpSession:
             await self._connection.send(message)
             # Only a response closes a request's stream, so synthesize one.
             if cancelled is not None:
-                await outgoing.send(
-                    _build_sdk_error(cancelled.client_request_id, _REQUEST_CANCELLED, "the request was cancelled")
-                )
+                reason = "the request was cancelled"
+                await _send_error(outgoing, cancelled.client_request_id, _REQUEST_CANCELLED, reason)
 
     def _register_request(self, request: RpcMessage) -> RpcMessage:
         """Track a client request under a new id, and return the message to send upstream."""
@@ -432,9 +420,7 @@ class _HttpSession:
                 # Repeat, because some requests may still be inside the SDK and not yet registered.
                 while self._first_messages:
                     for request in self._open_requests.pop_all():
-                        await outgoing.send(
-                            _build_sdk_error(request.client_request_id, TRANSPORT_ERROR, connection.close_reason)
-                        )
+                        await _send_error(outgoing, request.client_request_id, TRANSPORT_ERROR, connection.close_reason)
                     await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _relay_connection(self, connection: DaemonConnection, outgoing: Any) -> None:
@@ -468,9 +454,7 @@ class _HttpSession:
             # Omit the content, which could be anything: many servers write their logs to stdout.
             log.warning("the server said something that is no message", is_answer="method" not in message)
             if "method" not in message:
-                await outgoing.send(
-                    _build_sdk_error(client_request_id, _INTERNAL_ERROR, "the server's answer is no message")
-                )
+                await _send_error(outgoing, client_request_id, _INTERNAL_ERROR, "the server's answer is no message")
             return
         await outgoing.send(SessionMessage(parsed, ServerMessageMetadata(related_request_id=client_request_id)))
 
@@ -482,16 +466,16 @@ class _HttpSession:
         """
         if has_request_reference(message):
             return self._open_requests.find_related(message)
-        connected = [
-            request for request in self._open_requests if str(request.client_request_id) in self._first_messages
-        ]
-        candidates = connected or list(self._open_requests)
+        requests = list(self._open_requests)
+        connected = [request for request in requests if str(request.client_request_id) in self._first_messages]
+        candidates = connected or requests
         is_request_or_log = "id" in message or message["method"] == "notifications/message"
         return candidates[-1] if candidates and (is_request_or_log or len(self._open_requests) == 1) else None
 
 
-def _build_sdk_error(request_id: Any, code: int, message: str) -> SessionMessage:
-    return SessionMessage(jsonrpc_message_adapter.validate_python(build_rpc_error(request_id, code, message)))
+async def _send_error(outgoing: Any, request_id: Any, code: int, message: str) -> None:
+    error = jsonrpc_message_adapter.validate_python(rpc.build_rpc_error(request_id, code, message))
+    await outgoing.send(SessionMessage(error))
 
 
 def _wrap_send_with_unmasking(send: Send) -> Send:
@@ -523,10 +507,8 @@ def _wrap_send_with_header_delay(
         nonlocal is_replaced
         if event["type"] == "http.response.start" and event["status"] == 200:
             await asyncio.wait([first_message], timeout=max_delay_s)
-            if (
-                first_message.done()
-                and (rejection := to_upstream_http_error(first_message.result(), rewrite_challenge)) is not None
-            ):
+            message = first_message.result() if first_message.done() else {}
+            if (rejection := to_upstream_http_error(message, rewrite_challenge)) is not None:
                 is_replaced = True
                 await rejection(request.scope, request.receive, send)
         if not is_replaced:
@@ -555,8 +537,8 @@ class HttpSessionManager:
         """Route an HTTP request to its session. `body` is the parsed message, or empty if there is none."""
         if session_id := request.headers.get(SESSION_HEADER):
             session = self._sessions.get(session_id)
-            # The session is authenticated, but this request has no token.
-            if session and session.user and session.user.authorization and user and not user.authorization:
+            needs_token = session and session.user and session.user.authorization
+            if needs_token and user and not user.authorization:
                 unauthorized = error_response(401, TRANSPORT_ERROR, "this session needs its token", body.get("id"))
                 unauthorized.headers["WWW-Authenticate"] = rewrite_challenge("") if rewrite_challenge else "Bearer"
                 await unauthorized(request.scope, request.receive, send)
@@ -567,7 +549,7 @@ class HttpSessionManager:
         elif body.get("method") != "initialize":
             # Each session starts a server, so create one only for `initialize`.
             status = 400 if request.method == "POST" else 405
-            rejection = error_response(status, INVALID_REQUEST, "a session begins with initialize", body.get("id"))
+            rejection = error_response(status, rpc.INVALID_REQUEST, "a session begins with initialize", body.get("id"))
             if status == 405:
                 rejection.headers["Allow"] = "POST"
             await rejection(request.scope, request.receive, send)
@@ -580,6 +562,19 @@ class HttpSessionManager:
             session = self._start_session(user)
         await session.ready.wait()
         await session.handle(request, send, body, rewrite_challenge)
+
+    def _find_sessions_to_terminate(self) -> set[_HttpSession]:
+        ready = (session for session in self._sessions.values() if session.ready.is_set())
+        disconnected, idle, expired = [], [], []
+        # Most recently active first, so that the limits cut off the longest idle.
+        for session in sorted(ready, key=lambda session: session.idle_s):
+            if session.is_disconnected and session.idle_s > _RECONNECT_GRACE_S:
+                disconnected.append(session)
+            if not session.is_disconnected and session.idle_s > DISCONNECTED_TIMEOUT_S:
+                idle.append(session)
+            if session.idle_s > (DISCONNECTED_TIMEOUT_S if session.is_disconnected else IDLE_TIMEOUT_S):
+                expired.append(session)
+        return {*disconnected[MAX_DISCONNECTED_SESSIONS:], *idle[MAX_IDLE_SESSIONS:], *expired}
 
     def _start_session(self, user: HttpUser | None) -> _HttpSession:
         """Create a session and run it in the background. Its `ready` event is set once it has started or failed."""
@@ -605,22 +600,7 @@ class HttpSessionManager:
         """Periodically terminate expired and surplus sessions, stopping their servers. Returning clients get a 404."""
         while self._sessions:
             await asyncio.sleep(_SWEEP_INTERVAL_S)
-            ready = (session for session in self._sessions.values() if session.ready.is_set())
-            newest_first = sorted(ready, key=lambda session: session.idle_s)
-            disconnected = [
-                session for session in newest_first if session.is_disconnected and session.idle_s > _RECONNECT_GRACE_S
-            ]
-            idle = [
-                session
-                for session in newest_first
-                if not session.is_disconnected and session.idle_s > DISCONNECTED_TIMEOUT_S
-            ]
-            expired = [
-                session
-                for session in newest_first
-                if session.idle_s > (DISCONNECTED_TIMEOUT_S if session.is_disconnected else IDLE_TIMEOUT_S)
-            ]
-            for session in {*disconnected[MAX_DISCONNECTED_SESSIONS:], *idle[MAX_IDLE_SESSIONS:], *expired}:
+            for session in self._find_sessions_to_terminate():
                 await session.transport.terminate()
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from epochfence.errors import extra
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.listen_connection import HttpUser, error_response, json_response
 from epochfence.mcp_proxy.transport.listen_sessions import SESSION_HEADER
-from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error
+from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest
 from epochfence.mcp_proxy.transport.url_exchange import get_ssl_context
 from epochfence.system.bounded_dict import BoundedDict
@@ -54,9 +54,8 @@ class UpstreamAuthenticator:
         try:
             user_or_error = await self._validate_token(authorization, user, proxy_url)
         except (httpx2.HTTPError, UnicodeError) as error:
-            return error_response(
-                502, TRANSPORT_ERROR, f"the server cannot be asked about the token ({type(error).__name__})"
-            )
+            reason = f"the server cannot be asked about the token ({type(error).__name__})"
+            return error_response(502, rpc.TRANSPORT_ERROR, reason)
         self._token_cache.pop(authorization, None)
         if isinstance(user_or_error, HttpUser):
             self._token_cache[authorization] = user_or_error, time.monotonic()
@@ -72,20 +71,17 @@ class UpstreamAuthenticator:
         """
         response = await self._send_probe(authorization)
         if response.status_code in (401, 403):
-            challenge = {
-                "WWW-Authenticate": self.rewrite_challenge(proxy_url, response.headers.get("www-authenticate", ""))
-            }
-            error = build_rpc_error(None, TRANSPORT_ERROR, "the server refuses the token")
-            return json_response(error, response.status_code, challenge)
+            challenge = self.rewrite_challenge(proxy_url, response.headers.get("www-authenticate", ""))
+            error = rpc.build_rpc_error(None, rpc.TRANSPORT_ERROR, "the server refuses the token")
+            return json_response(error, response.status_code, {"WWW-Authenticate": challenge})
         if cached_user is not None:
             return cached_user
         _raise_if_unavailable(response)
         # A redirect may have turned the POST into a GET, whose success says nothing about the token.
         if (claims := parse_jwt_claims(authorization)) and response.is_success and response.request.method == "POST":
             signed_part, _, signature = authorization.rpartition(".")
-            tampered_response = await self._send_probe(
-                f"{signed_part}.{'B' if signature[0] == 'A' else 'A'}{signature[1:]}"
-            )
+            wrong_signature = ("B" if signature[0] == "A" else "A") + signature[1:]
+            tampered_response = await self._send_probe(f"{signed_part}.{wrong_signature}")
             _raise_if_unavailable(tampered_response)
             if tampered_response.status_code == 401:
                 return HttpUser(derive_user_name(claims), authorization, is_named=True)
@@ -104,9 +100,7 @@ class UpstreamAuthenticator:
                         await http.delete(response.url, headers={SESSION_HEADER: session_id})
         return response
 
-    async def _post(
-        self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
-    ) -> httpx2.Response:
+    async def _post(self, http: httpx2.AsyncClient, request: RpcMessage, headers: dict[str, str]) -> httpx2.Response:
         """POST a request and record any OAuth metadata URL in the response. The body is not read."""
         async with http.stream("POST", self.url, json=request, headers=headers) as response:
             self._record_metadata_url(response.headers.get("www-authenticate", ""))
@@ -134,6 +128,7 @@ class UpstreamAuthenticator:
         self._record_metadata_url(header)
         address = urlsplit(proxy_url)
         proxy_parameter = f'resource_metadata="{_get_origin(proxy_url)}{METADATA_PATH}{address.path}"'
+        # Keep only printable ASCII, which is safe in a response header.
         header = "".join(char for char in header if " " <= char <= "~").strip() or "Bearer"
         if _METADATA_PARAMETER.search(header):
             return _METADATA_PARAMETER.sub(lambda _: proxy_parameter, header)
@@ -162,11 +157,10 @@ def _create_http_client(headers: dict[str, str]) -> httpx2.AsyncClient:
     """Create a client that follows only same-origin redirects, because the headers may contain secrets."""
 
     async def reject_cross_origin_redirect(response: httpx2.Response) -> None:
-        current_url = str(response.url)
-        if response.has_redirect_location and _get_origin(
-            urljoin(current_url, response.headers["location"])
-        ) != _get_origin(current_url):
-            raise httpx2.TooManyRedirects("a redirect to another origin")
+        if response.has_redirect_location:
+            target_url = urljoin(str(response.url), response.headers["location"])
+            if _get_origin(target_url) != _get_origin(str(response.url)):
+                raise httpx2.TooManyRedirects("a redirect to another origin")
 
     return httpx2.AsyncClient(
         headers=headers,

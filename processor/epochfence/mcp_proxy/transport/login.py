@@ -22,13 +22,7 @@ from epochfence.text.input import expand_home
 
 with extra("mcp-http"):
     import httpx2
-    from mcp.client.oauth import (
-        Challenge,
-        OAuthError,
-        PreRegistrationRequiredError,
-        UserAuth,
-        authorize_in_browser,
-    )
+    from mcp.client.oauth import Challenge, OAuthError, PreRegistrationRequiredError, UserAuth, authorize_in_browser
 
 
 def _create_auth_from_environment(server: ServerConfig) -> UserAuth:
@@ -68,7 +62,8 @@ async def sign_in(server: ServerConfig) -> str:
         login.save_user(user)
     except PreRegistrationRequiredError as error:
         raise UsageError(
-            f"{error.issuer} registers no clients by itself. Register one there with the redirect URI {DEFAULT_REDIRECT_URI}, "
+            f"{error.issuer} registers no clients by itself. "
+            f"Register one there with the redirect URI {DEFAULT_REDIRECT_URI}, "
             f'and put its `client_id` and issuer = "{error.issuer}" into [server.oauth] of the config'
         ) from None
     except (OAuthError, httpx2.HTTPError) as error:

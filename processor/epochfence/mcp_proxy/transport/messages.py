@@ -131,7 +131,7 @@ def parse_message(line: bytes) -> RpcMessage | None:
     """Parse a line of server output. Return None unless it is a JSON object: some servers also log to stdout."""
     with suppress(ValueError, RecursionError):
         message = parse_line(line)
-        return None if not isinstance(message, dict) else message
+        return message if isinstance(message, dict) else None
     return None
 
 
@@ -197,9 +197,8 @@ class OversizedLine(NamedTuple):
         its sender. `sender` is "client" or "server" and appears in the error text.
         """
         if self.is_response and self.request_id is not None:
-            error = build_fault_error(
-                self.request_id, TransportFault.LOST, format_size_error(f"the answer of the {sender}")
-            )
+            reason = format_size_error(f"the answer of the {sender}")
+            error = build_fault_error(self.request_id, TransportFault.LOST, reason)
             return None, json.dumps(error).encode() + b"\n"
         error = build_fault_error(self.request_id, TransportFault.REFUSED, format_size_error("the message"))
         return json.dumps(error).encode() + b"\n", None
@@ -215,16 +214,13 @@ async def read_lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes | Over
             chunk = await reader.readexactly(error.consumed)
             head = head or chunk[:_EDGE_BYTES]
             tail = (tail + chunk[-_EDGE_BYTES:])[-_EDGE_BYTES:]
-            del chunk
+            del chunk  # as large as the limit, so free it before reading on
             continue
         except asyncio.IncompleteReadError as error:
             line = error.partial
             if not line and not head:
                 return
-        if head:
-            yield inspect_oversized_line(head, tail + line[-_EDGE_BYTES:])
-        else:
-            yield line
+        yield inspect_oversized_line(head, tail + line[-_EDGE_BYTES:]) if head else line
         head = tail = b""
 
 

@@ -8,13 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from epochfence.mcp_proxy.transport.messages import (
-    RELATED_REQUEST_KEY,
-    RpcMessage,
-    get_object,
-    is_valid_id,
-    normalize_id,
-)
+from epochfence.mcp_proxy.transport import messages as rpc
+from epochfence.mcp_proxy.transport.messages import RpcMessage, get_object
 
 _SUBSCRIPTION_KEY: Final = "io.modelcontextprotocol/subscriptionId"
 """The `_meta` key in a subscription's messages that holds the id of the subscribing request."""
@@ -79,13 +74,13 @@ class OpenRequests(Generic[RequestT]):
     def add(self, request: RequestT) -> None:
         """Add a request as the newest entry, replacing any with the same id."""
         self.pop(request.request_id)
-        self._by_id[normalize_id(request.request_id)] = request
+        self._by_id[rpc.normalize_id(request.request_id)] = request
 
     def get(self, request_id: object) -> RequestT | None:
-        return None if not is_valid_id(request_id) else self._by_id.get(normalize_id(request_id))
+        return self._by_id.get(rpc.normalize_id(request_id)) if rpc.is_valid_id(request_id) else None
 
     def pop(self, request_id: object) -> RequestT | None:
-        return None if not is_valid_id(request_id) else self._by_id.pop(normalize_id(request_id), None)
+        return self._by_id.pop(rpc.normalize_id(request_id), None) if rpc.is_valid_id(request_id) else None
 
     def pop_all(self) -> list[RequestT]:
         requests = list(self)
@@ -102,24 +97,23 @@ class OpenRequests(Generic[RequestT]):
             newest_first = reversed(self._by_id.values())
             return next((request for request in newest_first if request.progress_token == token), None)
         meta = get_object(params, "_meta")
-        return self.get(meta.get(RELATED_REQUEST_KEY, meta.get(_SUBSCRIPTION_KEY)))
+        return self.get(meta.get(rpc.RELATED_REQUEST_KEY, meta.get(_SUBSCRIPTION_KEY)))
 
 
 def has_request_reference(message: RpcMessage) -> bool:
     """Return whether a server message identifies its request. Over stdio, logs and server-initiated requests do not."""
     params = get_object(message, "params")
     meta = get_object(params, "_meta")
-    return (
-        "method" not in message or "progressToken" in params or RELATED_REQUEST_KEY in meta or _SUBSCRIPTION_KEY in meta
-    )
+    is_response = "method" not in message
+    return is_response or "progressToken" in params or rpc.RELATED_REQUEST_KEY in meta or _SUBSCRIPTION_KEY in meta
 
 
 def strip_related_request_key(message: RpcMessage) -> None:
     """Remove the internal request id that `UrlServer` adds to log messages, before a client sees it."""
     params = get_object(message, "params")
     meta = get_object(params, "_meta")
-    if RELATED_REQUEST_KEY in meta:
-        del meta[RELATED_REQUEST_KEY]
+    if rpc.RELATED_REQUEST_KEY in meta:
+        del meta[rpc.RELATED_REQUEST_KEY]
         if not meta:
             del params["_meta"]
 

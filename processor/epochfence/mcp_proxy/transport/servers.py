@@ -65,9 +65,7 @@ def resolve_headers(config: ServerConfig, handshake: Handshake) -> dict[str, str
 
 
 def resolve_environment(config: ServerConfig, handshake: Handshake) -> dict[str, str]:
-    overrides = {
-        name: _expand_variables(_expand_home(value, handshake), handshake) for name, value in config.env.items()
-    }
+    overrides = {name: _expand_variables(_expand_home(text, handshake), handshake) for name, text in config.env.items()}
     return handshake.environment | overrides
 
 
@@ -89,14 +87,11 @@ def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[s
         return handshake
     if forwarded_user is None:
         return handshake._replace(user=get_stored_login(config).user)
-    return handshake._replace(
-        user=forwarded_user["user"],
-        forwarded_token=ForwardedToken(config.url, forwarded_user["user"], forwarded_user["authorization"]),
-    )
+    token = ForwardedToken(config.url, forwarded_user["user"], forwarded_user["authorization"])
+    return handshake._replace(user=forwarded_user["user"], forwarded_token=token)
 
 
 def _expand_variables(value: str, handshake: Handshake) -> str:
-
     def substitute(match: re.Match[str]) -> str:
         if match[1] not in handshake.environment:
             raise ServerNotStartedError(f"the client's environment has no ${match[1]}, which the config needs")

@@ -19,31 +19,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from epochfence.errors import EpochfenceError
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.client_presence import PRESENCE_METHOD, STREAM_METHOD, TURN_WINDOW_S, ClientPresence
-from epochfence.mcp_proxy.transport.messages import (
-    INVALID_REQUEST,
-    METHOD_NOT_FOUND,
-    PARSE_ERROR,
-    PROXY_ID_PREFIX,
-    TRANSPORT_ERROR,
-    VERSION_KEY,
-    OversizedLine,
-    RpcMessage,
-    ServerResponse,
-    TransportFault,
-    UpstreamServer,
-    build_request,
-    build_response,
-    build_rpc_error,
-    extract_sender_meta,
-    get_object,
-    get_transport_fault,
-    is_valid_id,
-    normalize_id,
-    parse_line,
-    parse_message,
-    to_line,
-)
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, get_object, to_line
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, get_progress_token
 from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, parse_tool
 from epochfence.system.asyncio_compat import timeout
@@ -51,6 +29,7 @@ from epochfence.system.tasks import RunningTasks
 
 USER_INPUT_TIMEOUT_S = 1_800
 """How long a user has to respond when the server requests input. The call's deadline is paused meanwhile."""
+_BAD_ID_MESSAGE = "a request needs an id that no other request has"
 _TASK_METHODS = ("tasks/get", "tasks/cancel")
 _TOOL_METHODS = ("tools/call", "tools/list")
 _MAX_PASSTHROUGH_TASKS = 1_000
@@ -96,6 +75,10 @@ class SentRequest(OpenRequest):
     """Set once the client has stopped waiting. Some clients disconnect on progress for a completed request."""
     is_cancelled: bool = False
     """Set once a cancellation is sent. The server may then never respond, and the client may reuse the id."""
+
+    @property
+    def is_passthrough(self) -> bool:
+        return self.response_future is None
 
 
 class SessionFence:
@@ -147,7 +130,7 @@ class TrackedTask(FencedTask, Protocol):
         """Handle a server notification about the task. Return True to withhold it from the client."""
 
 
-PassThrough = SessionFence
+PassThrough = SessionFence  # the name to use when the base class itself is instantiated
 
 
 class _ServerInitiatedRequests:
@@ -166,12 +149,11 @@ class _ServerInitiatedRequests:
     def add(self, request_id: object) -> None:
         self.remove(request_id)
         if not self._is_closed:
-            self._timers[normalize_id(request_id)] = asyncio.get_running_loop().call_later(
-                USER_INPUT_TIMEOUT_S, self.remove, request_id
-            )
+            timer = asyncio.get_running_loop().call_later(USER_INPUT_TIMEOUT_S, self.remove, request_id)
+            self._timers[rpc.normalize_id(request_id)] = timer
 
     def remove(self, request_id: object) -> None:
-        timer = self._timers.pop(normalize_id(request_id), None)
+        timer = self._timers.pop(rpc.normalize_id(request_id), None)
         if timer is not None:
             timer.cancel()
 
@@ -254,23 +236,17 @@ class Session:
     @property
     def running_tools(self) -> list[str]:
         """The tool names of fenced calls still awaiting the server's response."""
-        return sorted({sent.tool for sent in self._sent_requests if sent.response_future is not None and sent.tool})
+        return sorted({sent.tool for sent in self._sent_requests if sent.tool and not sent.is_passthrough})
 
     @property
     def idle_s(self) -> float:
         """Seconds since the client's last tool call completed, or 0 while one is open."""
-        if self._get_open_call_ids():
-            return 0
-        return asyncio.get_running_loop().time() - self._last_call_end_s
+        return 0 if self._get_open_call_ids() else asyncio.get_running_loop().time() - self._last_call_end_s
 
     def _get_open_call_ids(self) -> list[object]:
         """Return the ids of all calls the client is waiting for, fenced or not."""
-        unfenced_ids = [
-            sent.request_id
-            for sent in self._sent_requests
-            if sent.response_future is None and sent.method == "tools/call"
-        ]
-        return [*self._handlers, *unfenced_ids]
+        unfenced = [sent for sent in self._sent_requests if sent.is_passthrough and sent.method == "tools/call"]
+        return [*self._handlers, *(sent.request_id for sent in unfenced)]
 
     def _record_call_end(self) -> None:
         self._last_call_end_s = asyncio.get_running_loop().time()
@@ -290,10 +266,10 @@ class Session:
     async def handle_client_line(self, line: bytes) -> None:
         """Route a line from the client to the server or the fence."""
         try:
-            parsed = parse_line(line)
+            parsed = rpc.parse_line(line)
         except RecursionError:
             # The line could hide a fenced call, so it must not reach the server.
-            await self.send_to_client(to_line(build_rpc_error(None, PARSE_ERROR, "the message is nested too deep")))
+            await self._send_error(None, rpc.PARSE_ERROR, "the message is nested too deep")
             return
         except ValueError:
             # Let the server report the syntax error.
@@ -335,7 +311,7 @@ class Session:
         for message in for_fence:
             await self._dispatch_to_fence(message, to_line(message))
 
-    async def handle_oversized_line(self, line: OversizedLine) -> None:
+    async def handle_oversized_line(self, line: rpc.OversizedLine) -> None:
         error_for_client, error_for_server = line.build_errors("client")
         if error_for_client is not None:
             await self.send_to_client(error_for_client)
@@ -362,21 +338,16 @@ class Session:
         """Return whether a response with this id is pending from the fence, or from the server to the fence."""
         sent = self._sent_requests.get(request_id)
         if sent is None:
-            return is_valid_id(request_id) and request_id in self._handlers
-        return sent.response_future is not None and not sent.is_cancelled
+            return rpc.is_valid_id(request_id) and request_id in self._handlers
+        return not sent.is_passthrough and not sent.is_cancelled
 
     def _may_be_fenced_task(self, params: RpcMessage) -> bool:
         """Return whether `params["taskId"]` may belong to a fenced call. Only MCP 2026-07-28 tasks can."""
         task_id = params.get("taskId")
         if task_id is None or str(task_id) in self._passthrough_task_ids:
             return False
-        is_sessionless_request = VERSION_KEY in get_object(params, "_meta")
-        return (
-            self.initialize_params is None
-            or bool(self.sender_meta)
-            or is_sessionless_request
-            or str(task_id) in self.tasks
-        )
+        is_sessionless_client = self.initialize_params is None or bool(self.sender_meta)
+        return is_sessionless_client or rpc.VERSION_KEY in get_object(params, "_meta") or str(task_id) in self.tasks
 
     async def forward_to_server(self, message: object, line: bytes) -> None:
         """Forward a client message unchanged. The response passes through to the client."""
@@ -394,15 +365,14 @@ class Session:
             self._server_requests.remove(message.get("id"))
         elif method == "notifications/cancelled":
             self._track_cancellation(params.get("requestId"), message)
-        elif is_valid_id(message.get("id")):
+        elif rpc.is_valid_id(message.get("id")):
             self._drop_request(message["id"])
             if method in ("initialize", "server/discover"):
                 self.handshake_request_id = message["id"]
             if method in _TOOL_METHODS:
                 now_s = asyncio.get_running_loop().time()
-                self._register_request(
-                    SentRequest(request_id=message["id"], method=method, tool=str(params.get("name")), sent_at_s=now_s)
-                )
+                tool = str(params.get("name"))
+                self._register_request(SentRequest(request_id=message["id"], method=method, tool=tool, sent_at_s=now_s))
 
     def _track_cancellation(self, request_id: object, cancellation: RpcMessage) -> None:
         """Stop tracking a pass-through request that the client cancelled.
@@ -411,9 +381,9 @@ class Session:
         notices attached to that response.
         """
         sent = self._sent_requests.get(request_id)
-        if sent is None and is_valid_id(request_id):
+        if sent is None and rpc.is_valid_id(request_id):
             self._fence.cancel(self, request_id, cancellation)
-        elif sent is not None and sent.response_future is None:
+        elif sent is not None and sent.is_passthrough:
             self._sent_requests.pop(request_id)
             self._record_call_end()
 
@@ -421,8 +391,8 @@ class Session:
         """Record the client's protocol version, so that the proxy's own requests can use the same one."""
         params = get_object(message, "params")
         meta = get_object(params, "_meta")
-        if VERSION_KEY in meta:
-            self.sender_meta = extract_sender_meta(meta)
+        if rpc.VERSION_KEY in meta:
+            self.sender_meta = rpc.extract_sender_meta(meta)
         elif message.get("method") == "initialize":  # many clients try 2026-07-28 first, and fall back to this
             self.initialize_params = params
             self.sender_meta = {}
@@ -437,12 +407,12 @@ class Session:
             self._fence.cancel(self, message["params"]["requestId"], message)
             return
         request_id = message["id"]
-        if not is_valid_id(request_id) or request_id in self._handlers:
+        if not rpc.is_valid_id(request_id) or request_id in self._handlers:
             # Respond with a null id. Otherwise the client would think that the running call with this id failed.
-            await self._reject_request_id(None)
+            await self._send_error(None, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
         elif self._is_fenced_id(request_id):
             # The server's response would be mistaken for the late result of the fenced call with the same id.
-            await self._reject_request_id(request_id)
+            await self._send_error(request_id, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
         elif message["method"] in _TASK_METHODS:
             self._handlers[request_id] = asyncio.create_task(self._handle_task_request(message, line))
         else:
@@ -451,10 +421,8 @@ class Session:
             # Let the fence register the call before the next line, which may cancel it.
             await asyncio.sleep(0)
 
-    async def _reject_request_id(self, request_id: object) -> None:
-        """Send the client an error for an invalid or duplicate request id."""
-        reason = "a request needs an id that no other request has"
-        await self.send_to_client(to_line(build_rpc_error(request_id, INVALID_REQUEST, reason)))
+    async def _send_error(self, request_id: object, code: int, message: str) -> None:
+        await self.send_to_client(to_line(rpc.build_rpc_error(request_id, code, message)))
 
     async def _handle_task_request(self, request: RpcMessage, line: bytes) -> None:
         """Respond to `tasks/get` or `tasks/cancel`, or forward the request if the task is not fenced."""
@@ -470,11 +438,9 @@ class Session:
                 result = {"resultType": "complete"}
             else:
                 result = await task.fetch_client_state()
-            await self.send_to_client(to_line(build_response(request_id, result=result)))
+            await self.send_to_client(to_line(rpc.build_response(request_id, result=result)))
         except (EpochfenceError, TimeoutError, ServerGoneError):
-            await self.send_to_client(
-                to_line(build_rpc_error(request_id, TRANSPORT_ERROR, "the fence does not answer: ask again"))
-            )
+            await self._send_error(request_id, rpc.TRANSPORT_ERROR, "the fence does not answer: ask again")
         finally:
             del self._handlers[request_id]
 
@@ -484,7 +450,7 @@ class Session:
         try:
             response = await self._fence.call(self, request, line)
             sent = self._sent_requests.get(request_id)
-            if sent is not None and sent.response_future is not None:
+            if sent is not None and not sent.is_passthrough:
                 sent.suppress_progress = True
             if response is not None:
                 await self.send_to_client(self._fence.add_notices(self, request_id, response))
@@ -532,10 +498,8 @@ class Session:
     def _handle_server_line(self, line: bytes) -> bytes | None:
         """Process a line from the server. Return the line to send to the client, if any."""
         # Fast path: with nothing to track, forward the line without parsing it.
-        needs_parsing = (
-            self._sent_requests or self._server_requests or self._write_to_client is None or b'"taskId"' in line
-        )
-        message = parse_message(line) if needs_parsing else None
+        is_tracking = self._sent_requests or self._server_requests or self._write_to_client is None
+        message = rpc.parse_message(line) if is_tracking or b'"taskId"' in line else None
         if message is None:
             return line
         if message.get("method") is None:
@@ -549,14 +513,13 @@ class Session:
         """Complete the matching request. Return the line for the client, or None if the response is for the proxy."""
         sent = self._sent_requests.pop(response.message.get("id"))
         if response.result.get("resultType") == "task":
-            self.set_task_routing(
-                str(response.result.get("taskId")), is_passthrough=sent is None or sent.response_future is None
-            )
+            task_id = str(response.result.get("taskId"))
+            self.set_task_routing(task_id, is_passthrough=sent is None or sent.is_passthrough)
         if sent is None:
             return response.line
         if sent.method == "tools/list" and isinstance(definitions := response.result.get("tools"), list):
             self.tools |= {str(tool.get("name")): parse_tool(tool) for tool in definitions if isinstance(tool, dict)}
-            if sent.response_future is None and not response.result.get("nextCursor"):
+            if sent.is_passthrough and not response.result.get("nextCursor"):
                 self.on_tools(self.tools)
         if sent.response_future is not None:
             if not sent.response_future.done():
@@ -574,11 +537,10 @@ class Session:
         if self._write_to_client is not None:
             self._server_requests.add(request_id)
         elif request["method"] == "ping":
-            self._background.spawn(self._server.send(to_line(build_response(request_id, result={}))))
+            self._background.spawn(self._server.send(to_line(rpc.build_response(request_id, result={}))))
         else:
-            self._background.spawn(
-                self._server.send(to_line(build_rpc_error(request_id, METHOD_NOT_FOUND, "the client has gone")))
-            )
+            error = rpc.build_rpc_error(request_id, rpc.METHOD_NOT_FOUND, "the client has gone")
+            self._background.spawn(self._server.send(to_line(error)))
 
     def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
         """Process a server notification. Return its line, or None to withhold it from the client."""
@@ -586,11 +548,11 @@ class Session:
         params = get_object(notification, "params")
         if method == "notifications/cancelled":
             self._server_requests.remove(params.get("requestId"))
-        elif method == "notifications/progress" and is_valid_id(token := params.get("progressToken")):
+        elif method == "notifications/progress" and rpc.is_valid_id(token := params.get("progressToken")):
             if token in self.on_progress:
                 self.on_progress[token](notification)
             sent = self._sent_requests.find_related(notification)
-            if str(token).startswith(PROXY_ID_PREFIX) or (sent is not None and sent.suppress_progress):
+            if str(token).startswith(rpc.PROXY_ID_PREFIX) or (sent is not None and sent.suppress_progress):
                 return None
         elif method == "notifications/tasks" and self._may_be_fenced_task(params):
             task = self.tasks.get(str(params["taskId"]))
@@ -625,10 +587,8 @@ class Session:
         self._drop_request(request.request_id)
         self._sent_requests.add(request)
         if len(self._sent_requests) > _MAX_OPEN_REQUESTS:
-            evictable_ids = (
-                sent.request_id for sent in self._sent_requests if sent.response_future is None or sent.is_cancelled
-            )
-            self._drop_request(next(evictable_ids, None))
+            evictable = (sent.request_id for sent in self._sent_requests if sent.is_passthrough or sent.is_cancelled)
+            self._drop_request(next(evictable, None))
 
     def _drop_request(self, request_id: object) -> None:
         """Stop tracking a request. A caller waiting in `request` gets ServerGoneError."""
@@ -643,17 +603,14 @@ class Session:
         if not self.is_alive:
             raise ServerGoneError
         future: asyncio.Future[ServerResponse] = asyncio.get_running_loop().create_future()
-        token = get_progress_token(message)
-        tool = get_object(message, "params").get("name", "")
-        self._register_request(
-            SentRequest(
-                request_id=message["id"],
-                method=message["method"],
-                tool=tool,
-                progress_token=token,
-                response_future=future,
-            )
+        sent = SentRequest(
+            request_id=message["id"],
+            method=message["method"],
+            tool=get_object(message, "params").get("name", ""),
+            progress_token=get_progress_token(message),
+            response_future=future,
         )
+        self._register_request(sent)
         await self._server.send(line or to_line(message))
         return await future
 
@@ -693,9 +650,9 @@ class Session:
         self._proxy_request_count += 1
         if self.sender_meta:
             params = params | {"_meta": self.sender_meta}
-        request_id = f"{PROXY_ID_PREFIX}{self._proxy_request_count}"
-        response = await self.request(build_request(request_id, method, params))
-        if get_transport_fault(response.message) is TransportFault.SIGN_IN:
+        request_id = f"{rpc.PROXY_ID_PREFIX}{self._proxy_request_count}"
+        response = await self.request(rpc.build_request(request_id, method, params))
+        if rpc.get_transport_fault(response.message) is rpc.TransportFault.SIGN_IN:
             raise SignInNeededError(response.message["error"].get("message"))
         return response
 

@@ -14,15 +14,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from epochfence.mcp_proxy.transport.messages import (
-    RpcMessage,
-    ServerResponse,
-    TransportFault,
-    build_fault_error,
-    get_object,
-    get_transport_fault,
-    to_line,
-)
+from epochfence.mcp_proxy.transport import messages as rpc
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, TransportFault, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError, with_task_state
 from epochfence.system.tasks import wait_for_event
 
@@ -90,7 +83,7 @@ class ServerTask:
             response = await self.session.send_proxy_request("tasks/get", {"taskId": self.task_id})
         except SignInNeededError:
             return None
-        if get_transport_fault(response.message) is not None:
+        if rpc.get_transport_fault(response.message) is not None:
             return None
         return response.result or {**self.state, "status": "unknown"}
 
@@ -109,7 +102,7 @@ class ServerTask:
         elif status == "failed" and get_object(self.state, "error"):
             message = {"error": self.state["error"]}
         else:
-            message = build_fault_error(None, TransportFault.LOST, "its task has ended without a result")
+            message = rpc.build_fault_error(None, TransportFault.LOST, "its task has ended without a result")
         return ServerResponse(message, to_line(message))
 
     @property

@@ -68,9 +68,9 @@ class ListedTool:
         """Whether the tool probably has side effects, judging by `readOnlyHint` or else its name."""
         if self.is_read_only is not None:
             return not self.is_read_only
-        return not self.is_safe_to_call and not (
-            _READ_VERBS.intersection(self.name_words[:1]) and not self._has_write_verb
-        )
+        starts_with_read_verb = bool(_READ_VERBS.intersection(self.name_words[:1]))
+        probably_reads = self.is_safe_to_call or (starts_with_read_verb and not self._has_write_verb)
+        return not probably_reads
 
     @property
     def is_safe_to_call(self) -> bool:
@@ -79,9 +79,9 @@ class ListedTool:
             return self.is_read_only
         if _SIDE_EFFECT_MARKERS.intersection(split_words(self.name)):
             return False
-        read_verbs = _UNAMBIGUOUS_READ_VERBS.intersection(self.name_words[:1]) or {"get", "read"}.intersection(
-            self.name_words[:2]
-        )
+        words = self.name_words
+        # "get" and "read" also count after a prefix, as in `jira_get_issue`.
+        read_verbs = _UNAMBIGUOUS_READ_VERBS.intersection(words[:1]) or {"get", "read"}.intersection(words[:2])
         return bool(read_verbs) and not self._has_write_verb
 
     @property
@@ -110,22 +110,16 @@ class ListedTool:
     def required(self) -> list[str]:
         """The required parameters, or all parameters if the schema lists none as required."""
         required = self.input_schema.get("required")
-        if required:
-            return [name for name in required if name in self.parameters]
-        return list(self.parameters)
+        return [name for name in required if name in self.parameters] if required else list(self.parameters)
 
     def find_shared_options(self, other: "ListedTool") -> list[str]:
         """Return the optional parameters of `other` that this tool also accepts, often a location or quantity.
 
         Content parameters are excluded, as are boolean flags such as `force`, whose meaning differs between tools.
         """
-        return [
-            name
-            for name, schema in other.parameters.items()
-            if name in self.parameters
-            and name not in {*other.required, *CONTENT_PARAMETERS}
-            and schema.get("type") != "boolean"
-        ]
+        shared = {name: schema for name, schema in other.parameters.items() if name in self.parameters}
+        options = [name for name in shared if name not in {*other.required, *CONTENT_PARAMETERS}]
+        return [name for name in options if shared[name].get("type") != "boolean"]
 
 
 def parse_tool(definition: Mapping[str, Any], observed: ObservedCalls = NO_OBSERVATIONS) -> ListedTool:
@@ -133,11 +127,11 @@ def parse_tool(definition: Mapping[str, Any], observed: ObservedCalls = NO_OBSER
     is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
     output_schema = definition.get("outputSchema")
     return ListedTool(
-        str(definition.get("name")),
-        as_object(definition.get("inputSchema")),
-        output_schema if isinstance(output_schema, dict) else None,
-        is_read_only if isinstance(is_read_only, bool) else None,
-        observed,
+        name=str(definition.get("name")),
+        input_schema=as_object(definition.get("inputSchema")),
+        output_schema=output_schema if isinstance(output_schema, dict) else None,
+        is_read_only=is_read_only if isinstance(is_read_only, bool) else None,
+        observed=observed,
         is_idempotent=hints.get("idempotentHint") is True,
     )
 

@@ -11,20 +11,14 @@ import re
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from ssl import SSLContext
 from typing import Any, Final
 
 from epochfence.errors import extra
-from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_stream, unmask_surrogates
-from epochfence.mcp_proxy.transport.messages import (
-    PROXY_ID_PREFIX,
-    RpcMessage,
-    TransportFault,
-    build_fault_error,
-    format_size_error,
-)
+from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault
 from epochfence.mcp_proxy.transport.oauth_refresh import LoginAuth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest
 from epochfence.mcp_proxy.transport.token_owners import ForwardedToken, StoredLogin
@@ -70,7 +64,7 @@ class HttpExchange(OpenRequest):
     @property
     def is_proxy_request(self) -> bool:
         """Whether the request originated in the proxy rather than a client."""
-        return str(self.request.id).startswith(PROXY_ID_PREFIX)
+        return str(self.request.id).startswith(rpc.PROXY_ID_PREFIX)
 
 
 CURRENT_EXCHANGE: Final[ContextVar[HttpExchange | None]] = ContextVar("exchange", default=None)
@@ -118,8 +112,8 @@ class HttpCredentials:
             self.forwarded_token = token
             self._auth = _ForwardedTokenAuth(token)
         elif token is not None:
-            self.login = token[0]
-            self._auth = LoginAuth(user, *token)
+            self.login, user_auth = token
+            self._auth = LoginAuth(user, self.login, user_auth)
 
     def create_client(self) -> httpx2.AsyncClient:
         return _MaskingClient(
@@ -144,14 +138,14 @@ class HttpCredentials:
     def format_sign_in_hint(self) -> str:
         """Return instructions for the user after an authentication failure."""
         if self.forwarded_token is not None:
-            return (
-                f"{self._user if self.forwarded_token.authorization else 'the user'} must sign in, in their MCP client"
-            )
+            user = self._user if self.forwarded_token.authorization else "the user"
+            return f"{user} must sign in, in their MCP client"
         if self._auth is not None:
             return f"{self._user} must sign in again: {_LOGIN_HINT}"
         if any(name.lower() == "authorization" for name in self._headers):
             return "renew the token in `headers` of the config, and start the client again"
-        return f"sign in with OAuth: {_LOGIN_HINT}. Or put a token into `headers` of the config. Then start the client again"
+        alternative = "Or put a token into `headers` of the config"
+        return f"sign in with OAuth: {_LOGIN_HINT}. {alternative}. Then start the client again"
 
 
 @cache
@@ -173,7 +167,7 @@ async def _record_response(response: httpx2.Response) -> None:
         exchange.status = response.status_code
         exchange.headers = response.headers
         length = response.headers.get("content-length", "")
-        if length.isdecimal() and int(length) > messages.MESSAGE_MAX_BYTES:
+        if length.isdecimal() and int(length) > rpc.MESSAGE_MAX_BYTES:
             exchange.is_oversized = True
             raise httpx2.ReadError("too long")
 
@@ -212,38 +206,31 @@ def classify_sdk_error(
 
     `cause` is the exception that the SDK caught, if any.
     """
-    request_id = exchange.request.id
+    build_error = partial(rpc.build_fault_error, exchange.request.id)
     status = exchange.status
     text = sdk_error.error.message
     challenge = exchange.headers.get("www-authenticate", "")
     if exchange.is_oversized:
-        return build_fault_error(request_id, TransportFault.LOST, format_size_error("the answer of the server"))
+        return build_error(TransportFault.LOST, rpc.format_size_error("the answer of the server"))
     if status is not None and 200 <= status < 300:
         is_lost = cause is not None or text.startswith(_SDK_BAD_RESPONSE_PREFIXES)
         if not is_lost:
             return None
         # Use a fixed message, because the SDK's may quote the response body.
-        return build_fault_error(request_id, TransportFault.LOST, "the server's answer broke off or is no message")
+        return build_error(TransportFault.LOST, "the server's answer broke off or is no message")
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
-        return build_fault_error(
-            request_id, TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}"
-        )
+        return build_error(TransportFault.SIGN_IN, f"the token of the login cannot be used or renewed now: {cause}")
     if isinstance(cause, OAuthError) or status == 401 or (status == 403 and "insufficient_scope" in challenge):
         requirement = "a valid token (HTTP 401)"
         if status == 403:
-            requirement = (
-                f"a token with more scopes (HTTP 403, it names {' '.join(parse_missing_scopes(challenge)) or 'none'})"
-            )
+            scopes = " ".join(parse_missing_scopes(challenge)) or "none"
+            requirement = f"a token with more scopes (HTTP 403, it names {scopes})"
         text = f"the server wants {requirement}: {credentials.format_sign_in_hint()}"
-        return build_fault_error(request_id, TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
+        return build_error(TransportFault.SIGN_IN, text, status=status or 401, challenge=challenge)
     if status is None and isinstance(cause, _NOT_SENT_ERRORS):
-        return build_fault_error(
-            request_id, TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})"
-        )
+        return build_error(TransportFault.REFUSED, f"the server cannot be reached ({type(cause).__name__})")
     if status is None:
-        return build_fault_error(
-            request_id, TransportFault.LOST, "the connection to the server broke before its answer"
-        )
+        return build_error(TransportFault.LOST, "the connection to the server broke before its answer")
     has_server_message = cause is None and text not in _SDK_BARE_STATUS_MESSAGES
     # MCP uses these statuses for ordinary JSON-RPC errors.
     if has_server_message and status in (400, 404):
@@ -254,7 +241,7 @@ def classify_sdk_error(
     detail = f": {text}" if has_server_message else ""
     text = f"the server answers with HTTP {status}{detail}"
     fault = TransportFault.LOST if status >= 500 or status in _AMBIGUOUS_STATUSES else TransportFault.REFUSED
-    return build_fault_error(request_id, fault, text, sdk_error.error.code, status=status, **data)
+    return build_error(fault, text, sdk_error.error.code, status=status, **data)
 
 
 async def detect_legacy_transport(url: str, credentials: HttpCredentials) -> bool:

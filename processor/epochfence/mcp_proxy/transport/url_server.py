@@ -19,23 +19,9 @@ from pydantic import ValidationError
 from epochfence.errors import extra
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.transport import messages
+from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates, unmask_surrogates
-from epochfence.mcp_proxy.transport.messages import (
-    PARSE_ERROR,
-    PROXY_ID_PREFIX,
-    RELATED_REQUEST_KEY,
-    VERSION_KEY,
-    RpcMessage,
-    TransportFault,
-    build_fault_error,
-    build_notification,
-    build_rpc_error,
-    format_size_error,
-    get_object,
-    parse_line,
-    to_line,
-)
+from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, build_fault_error, get_object, to_line
 from epochfence.mcp_proxy.transport.oauth_refresh import create_user_auth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
 from epochfence.mcp_proxy.transport.token_owners import TOKEN_UPDATE_METHOD, ForwardedToken, get_stored_login
@@ -64,21 +50,15 @@ with extra("mcp-http"):
         x_mcp_header_map,
     )
     from mcp.shared.message import ClientMessageMetadata, SessionMessage
-    from mcp_types import (
-        HEADER_MISMATCH,
-        JSONRPCError,
-        JSONRPCRequest,
-        JSONRPCResponse,
-        jsonrpc_message_adapter,
-    )
+    from mcp_types import HEADER_MISMATCH, JSONRPCError, JSONRPCRequest, JSONRPCResponse, jsonrpc_message_adapter
 
 log = Logger()
 
 _CLOSE_TIMEOUT_S = 5.0
 _INITIALIZE_TIMEOUT_S = 60.0
-_LIST_TOOLS_ID: Final = f"{PROXY_ID_PREFIX}tools"
-_REINITIALIZE_ID: Final = f"{PROXY_ID_PREFIX}again"
-_INITIALIZED_NOTIFICATION: Final = build_notification("notifications/initialized")
+_LIST_TOOLS_ID: Final = f"{rpc.PROXY_ID_PREFIX}tools"
+_REINITIALIZE_ID: Final = f"{rpc.PROXY_ID_PREFIX}again"
+_INITIALIZED_NOTIFICATION: Final = rpc.build_notification("notifications/initialized")
 
 
 class _IncomingItem(NamedTuple):
@@ -114,7 +94,7 @@ class _UrlSession:
                 streamable_http_client(
                     self._url,
                     http_client=http,
-                    max_sse_event_size=messages.MESSAGE_MAX_BYTES,
+                    max_sse_event_size=rpc.MESSAGE_MAX_BYTES,
                     keep_open_on_network_error=True,
                 ) as (incoming, self._outgoing),
             ):
@@ -236,7 +216,7 @@ class UrlServer:
         there is one so that the client does not hang.
         """
         try:
-            parsed = parse_line(mask_surrogates(line))
+            parsed = rpc.parse_line(mask_surrogates(line))
         except (ValueError, RecursionError):
             parsed = None
         if isinstance(parsed, list) and parsed:
@@ -246,25 +226,23 @@ class UrlServer:
         request_id = None
         if isinstance(parsed, dict) and "method" in parsed and type(parsed.get("id")) in (str, int):
             request_id = parsed["id"]
-        error = build_rpc_error(request_id, PARSE_ERROR, "this is not a message of the protocol")
-        self._incoming.put_nowait(
-            _IncomingItem(self._sessions[-1], SessionMessage(jsonrpc_message_adapter.validate_python(error)))
-        )
+        error = rpc.build_rpc_error(request_id, rpc.PARSE_ERROR, "this is not a message of the protocol")
+        response = SessionMessage(jsonrpc_message_adapter.validate_python(error))
+        self._incoming.put_nowait(_IncomingItem(self._sessions[-1], response))
 
     async def _send(self, message: Any) -> None:
         """Send a message on the current session, with the headers that MCP requires."""
-        headers = self._build_headers(message) if not _is_initialize(message) else None
+        headers = None if _is_initialize(message) else self._build_headers(message)
         await self._sessions[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
     def _build_headers(self, message: Any) -> dict[str, str] | None:
         params: dict[str, Any] = getattr(message, "params", None) or {}
-        meta = params.get("_meta")
-        version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
+        version = get_object(params, "_meta").get(rpc.VERSION_KEY)
         if version is None:
-            return None if not self._protocol_version else {MCP_PROTOCOL_VERSION_HEADER: self._protocol_version}
+            return {MCP_PROTOCOL_VERSION_HEADER: self._protocol_version} if self._protocol_version else None
         # MCP 2026-07-28 also mirrors the method, the target's name and selected tool arguments in headers.
         headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
-        name = params.get(messages.get_name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
+        name = params.get(rpc.get_name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
         if isinstance(name, str):
             headers[MCP_NAME_HEADER] = encode_header_value(name)
         if isinstance(name, str) and message.method == "tools/call":
@@ -277,12 +255,10 @@ class UrlServer:
             session, received, related_exchange = await self._incoming.get()
             if session is None or (received is None and session is self._sessions[-1]):
                 return
-            # Here, `received` is None only if an old, draining session has closed.
-            client_messages = (
-                self._fail_session(session)
-                if received is None
-                else await self._handle_server_message(session, received, related_exchange)
-            )
+            if received is None:  # an old, draining session has closed
+                client_messages = self._fail_session(session)
+            else:
+                client_messages = await self._handle_server_message(session, received, related_exchange)
             for message in client_messages:
                 yield unmask_surrogates(_encode_line(message))
             if self._is_input_closed and not self._has_open_requests:
@@ -290,19 +266,15 @@ class UrlServer:
 
     @property
     def _has_open_requests(self) -> bool:
-        return any(session.open_requests for session in self._sessions) or any(
-            isinstance(message, JSONRPCRequest) for message in self._queued_messages
-        )
+        has_queued_request = any(isinstance(message, JSONRPCRequest) for message in self._queued_messages)
+        return has_queued_request or any(session.open_requests for session in self._sessions)
 
     def _fail_session(self, session: _UrlSession) -> list[Any]:
         """Remove a closed session, and return an error response for each request still open on it."""
-        lost_exchanges = session.open_requests.pop_all()
+        ids = [exchange.request.id for exchange in session.open_requests.pop_all()]
         if session in self._sessions:
             self._sessions.remove(session)
-        return [
-            build_fault_error(exchange.request.id, TransportFault.LOST, "the session has ended")
-            for exchange in lost_exchanges
-        ]
+        return [build_fault_error(request_id, TransportFault.LOST, "the session has ended") for request_id in ids]
 
     async def _handle_server_message(
         self, session: _UrlSession, received: SessionMessage, related_exchange: HttpExchange | None
@@ -315,10 +287,8 @@ class UrlServer:
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
             if self._tag_log_messages and related_exchange is not None and message.method == "notifications/message":
                 params = message.params or {}
-                message.params = {
-                    **params,
-                    "_meta": {**get_object(params, "_meta"), RELATED_REQUEST_KEY: related_exchange.request.id},
-                }
+                meta = get_object(params, "_meta") | {rpc.RELATED_REQUEST_KEY: related_exchange.request.id}
+                message.params = params | {"_meta": meta}
             return [message]
         request_id = str(message.id)
         exchange = session.open_requests.pop(message.id)
@@ -327,14 +297,10 @@ class UrlServer:
             message = await self._translate_error(exchange, message, getattr(received.metadata, "cause", None))
         is_session_expired = getattr(received.metadata, "error_type", None) is SessionNotFoundError
         client_messages: list[Any] = []
-        if (
-            request is not None
-            and is_session_expired
-            and self._initialize_request is not None
-            and request_id not in self._retried_ids
-        ):
+        can_retry = request_id not in self._retried_ids
+        if request is not None and can_retry and is_session_expired and self._initialize_request is not None:
             await self._retry_in_new_session(session, request)
-        elif request is not None and _is_header_mismatch(request, message) and request_id not in self._retried_ids:
+        elif request is not None and can_retry and _is_header_mismatch(request, message):
             await self._retry_with_headers(request)
         elif request is not None and request_id == _LIST_TOOLS_ID:
             await self._handle_tools_page(request, message)
@@ -357,9 +323,7 @@ class UrlServer:
         is_initialize_rejected = _is_initialize(exchange.request) and exchange.status in (400, 404, 405)
         if is_initialize_rejected and await detect_legacy_transport(self._url, self._credentials):
             fault = build_fault_error(exchange.request.id, TransportFault.REFUSED, LEGACY_TRANSPORT_MESSAGE)
-        if fault is None:
-            return sdk_error
-        return JSONRPCError.model_validate(fault)
+        return sdk_error if fault is None else JSONRPCError.model_validate(fault)
 
     async def _retry_with_headers(self, request: JSONRPCRequest) -> None:
         """Queue a call rejected for its `Mcp-Param-*` headers, and fetch the tool schemas that define them.
@@ -370,10 +334,8 @@ class UrlServer:
         self._calls_awaiting_schemas.append(request)
         if len(self._calls_awaiting_schemas) == 1:
             self._tool_page_count = 0
-            meta = messages.extract_sender_meta(get_object(request.params or {}, "_meta"))
-            await self._send(
-                JSONRPCRequest(jsonrpc="2.0", id=_LIST_TOOLS_ID, method="tools/list", params={"_meta": meta})
-            )
+            meta = rpc.extract_sender_meta(get_object(request.params or {}, "_meta"))
+            await self._send(JSONRPCRequest(**rpc.build_request(_LIST_TOOLS_ID, "tools/list", {"_meta": meta})))
 
     async def _handle_tools_page(self, request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> None:
         """Record a page of `tools/list` and request the next. After the last page, retry the queued calls."""
@@ -385,9 +347,8 @@ class UrlServer:
             await self._send(request.model_copy(update={"params": params}))
             return
         if result.get("nextCursor"):
-            log.warning(
-                "the list of tools is too long: calls of later tools lack their headers", pages=self._tool_page_count
-            )
+            pages = self._tool_page_count
+            log.warning("the list of tools is too long: calls of later tools lack their headers", pages=pages)
         queued = self._calls_awaiting_schemas
         self._calls_awaiting_schemas = []
         for call in queued:
@@ -433,12 +394,10 @@ class UrlServer:
     async def _complete_renewal(self, response: JSONRPCResponse | JSONRPCError) -> list[Any]:
         """Handle the replayed `initialize`'s response: flush the queue on success, or return errors for it."""
         if isinstance(response, JSONRPCError):
-            queued = self._queued_messages
+            requests = [message for message in self._queued_messages if isinstance(message, JSONRPCRequest)]
             self._queued_messages = []
             self._retried_ids.clear()
-            return [
-                _build_not_sent_error(message, response) for message in queued if isinstance(message, JSONRPCRequest)
-            ]
+            return [_build_not_sent_error(request, response) for request in requests]
         self._record_header_inputs(response.result)
         self._is_session_valid = True
         await self._send(jsonrpc_message_adapter.validate_python(_INITIALIZED_NOTIFICATION))
@@ -483,20 +442,19 @@ def create_url_server(
 def _is_initialize(message: Any) -> TypeGuard[JSONRPCRequest]:
     """Return whether a message starts a session. In MCP 2026-07-28, `initialize` is just an unknown method."""
     has_initialize_method = isinstance(message, JSONRPCRequest) and message.method == "initialize"
-    return has_initialize_method and VERSION_KEY not in get_object(message.params or {}, "_meta")
+    return has_initialize_method and rpc.VERSION_KEY not in get_object(message.params or {}, "_meta")
 
 
 def _is_header_mismatch(request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> bool:
     """Return whether a tool call was rejected because its `Mcp-Param-*` headers do not match its arguments."""
-    return (
-        request.method == "tools/call" and isinstance(response, JSONRPCError) and response.error.code == HEADER_MISMATCH
-    )
+    is_mismatch = isinstance(response, JSONRPCError) and response.error.code == HEADER_MISMATCH
+    return is_mismatch and request.method == "tools/call"
 
 
 def _build_not_sent_error(request: JSONRPCRequest, renewal_error: JSONRPCError) -> RpcMessage:
     """Build the error for a queued request that was not sent because session renewal failed."""
     error = renewal_error.model_dump(mode="json", exclude_unset=True)
-    if messages.get_transport_fault(error) is TransportFault.SIGN_IN:
+    if rpc.get_transport_fault(error) is TransportFault.SIGN_IN:
         return {**error, "id": request.id}
     return build_fault_error(request.id, TransportFault.REFUSED, renewal_error.error.message, renewal_error.error.code)
 
@@ -506,8 +464,7 @@ def _encode_line(message: Any) -> bytes:
     if isinstance(message, dict):
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
-    if len(line) > messages.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
-        return to_line(
-            build_fault_error(message.id, TransportFault.LOST, format_size_error("the answer of the server"))
-        )
+    if len(line) > rpc.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
+        reason = rpc.format_size_error("the answer of the server")
+        return to_line(build_fault_error(message.id, TransportFault.LOST, reason))
     return line
