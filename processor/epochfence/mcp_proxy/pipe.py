@@ -44,10 +44,9 @@ def run_pipe(config_path: Path, *, observe: bool = False) -> int:
     trailer = b""
     with suppress(ConnectionError):
         while chunk := daemon_socket.recv(_CHUNK_BYTES):
-            chunk, marker, after_marker = chunk.partition(END_MARKER)
-            _write_stdout(chunk)
-            if marker or trailer:
-                trailer += marker + after_marker
+            output, marker, exit_code = (trailer + chunk).partition(END_MARKER)
+            _write_stdout(output)
+            trailer = marker + exit_code
     if len(trailer) > 1:
         return int(trailer[1:])
     log_glob = f"{files.shared_directory}*/{files.log.name}"
