@@ -13,6 +13,7 @@ from typing import Any, TypeVar, overload
 from epochfence.agents import framework_tools
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
+from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, get_current_site, this_call
 from epochfence.agents.tool_options import (
     FENCE_OVERRIDES,
@@ -30,7 +31,6 @@ from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.clients.tool_errors.user_code import register_calling_package
-from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.errors import UsageError, require_callable, require_type
 from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps

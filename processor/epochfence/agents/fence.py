@@ -36,6 +36,7 @@ from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.nested_effects import describe_nested_effects, may_have_nested_effects
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
+from epochfence.agents.legacy.whole_runs import LegacyRunMixin
 from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope import call_sites, host_warnings
@@ -59,7 +60,6 @@ from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
-from epochfence.compat.agents.whole_runs import LegacyRunMixin
 from epochfence.errors import EpochfenceError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 
+from epochfence.calls.legacy.undo_barrier import LegacyReplicaActivity
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
 from epochfence.clients.token import FenceToken
-from epochfence.compat.calls.undo_barrier import LegacyReplicaActivity
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import parse_finished_by
 from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry

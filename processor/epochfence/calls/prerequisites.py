@@ -25,13 +25,13 @@ from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, fetch_newest_run
+from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import Run, RunEvent, RunPhase
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRequested,

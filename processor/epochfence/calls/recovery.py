@@ -28,6 +28,8 @@ from epochfence.calls.call_log import NO_RUNNER, CallLog
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.labels import belongs_to_agent
+from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
+from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
@@ -42,8 +44,6 @@ from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.planner_call import may_have_unused_start_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
-from epochfence.compat.calls.legacy_replicas import LegacyReplicaMonitor
-from epochfence.compat.calls.undo_barrier import set_undo_barrier
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger

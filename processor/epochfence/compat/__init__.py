@@ -1,5 +1,4 @@
-"""Backward compatibility with the names, APIs and stored data of earlier releases.
+"""Aliases for the module paths and names of earlier releases, and their Avro schemas.
 
-Each subpackage shares the import layer of its namesake: `compat/calls/` may import whatever `calls/` may, and only
-`calls/` uses it. Older versions of the protocol's rules, and aliases in compiled modules, live outside this package.
+Code that supports old data or old replicas lives in the package that it serves, in `legacy/` or a `legacy_*.py` file.
 """

@@ -102,7 +102,7 @@ FORMER_NAMES = {
         question=build_state_query""",
     "clients.sender": "LineSending=JsonLinesSender",
     "clients.tracing": "labels=get_span_labels note=annotate_span",
-    "compat.agents.whole_runs": "Execution=FrameworkExecution WholeRuns=LegacyRunMixin",
+    "agents.legacy.whole_runs": "Execution=FrameworkExecution WholeRuns=LegacyRunMixin",
     "compat.import_paths": "keep_earlier_names=install_legacy_import_hooks",
     "audit.console.dashboard": "Counts=DashboardCounts",
     "demo.naive": "Scene=ScenarioContext now_ms=wall_clock_ms",

@@ -6,9 +6,9 @@ from contextlib import suppress
 import pytest
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.legacy.replicas import _REPORT_WINDOW_MS
+from epochfence.calls.legacy.undo_barrier import has_undo_barrier
 from epochfence.clients import CallConflictError, Compensator, MemoryJournal, Planner
-from epochfence.compat.calls.legacy_replicas import _REPORT_WINDOW_MS
-from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.protocol.conventions.ledgers import CallRef
 from tests.support.logs.post_office import HANGS, PostOffice, answer_lost
 from tests.support.logs.shop import scene

@@ -58,7 +58,7 @@ ARROWS = {
     "testing": {"agents", "calls", "clients", "engine", "broker", *READERS},
     "cli": {"agents", "mcp_proxy", "calls", "demo", "operations", "clients", "engine", "broker", *READERS},
     "__init__": {"agents", "clients", "compat", "public"},
-    "compat": {"protocol", "errors", "system", "text"},
+    "compat": set[str](),
     "__main__": {"cli"},
 }
 # What each may import from outside the standard library. Packages that are not named: nothing.
@@ -128,10 +128,8 @@ PROTOCOL_EXCEPTIONS = {"records.py": {"exec"}}
 
 
 def package_of(path: Path) -> str:
-    """The layer of a file. A folder of compat/ is on the layer of the package with its name."""
+    """The layer of a file."""
     parts = path.relative_to(PACKAGE).parts
-    if parts[0] == "compat" and len(parts) > 2:
-        return parts[1]
     if parts[:2] == ("audit", "console"):
         return "audit.console"
     return parts[0].removesuffix(".py")
@@ -184,12 +182,12 @@ def test_imports_point_from_the_outside_in() -> None:
     assert list_offenders(MODULES, find_forbidden) == {}
 
 
-def test_a_folder_of_compat_serves_only_the_package_with_its_name() -> None:
+def test_legacy_code_serves_only_its_own_package() -> None:
     modules = {module_of(path): path for path in MODULES}
     for path in MODULES:
         for imported in own_imports_of(path, set(modules)):
-            if imported.startswith("epochfence.compat."):
-                assert package_of(modules[imported]) in ("compat", package_of(path)), name_of(path)
+            if ".legacy" in imported:
+                assert package_of(modules[imported]) == package_of(path), name_of(path)
 
 
 def test_only_the_cli_imports_the_console() -> None:

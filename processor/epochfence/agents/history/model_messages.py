@@ -7,6 +7,7 @@ Adapters show `str(NotDone)` to the model in place of the result. The text says 
 from collections.abc import Sequence
 from dataclasses import replace
 
+from epochfence.agents.legacy.advice import ADVICE_UNTIL_0_6
 from epochfence.calls.advice import texts
 from epochfence.calls.advice.rules import NOT_DONE, AbortedState, Advice, AdviceInputs, classify_effect
 from epochfence.calls.advice.texts import ADVICE, FLAGGED
@@ -21,7 +22,6 @@ from epochfence.clients.outcomes import (
     Kept,
     UnderWay,
 )
-from epochfence.compat.agents.legacy_advice import ADVICE_UNTIL_0_6
 from epochfence.errors import ClusterError, PortableError
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]

@@ -19,6 +19,7 @@ from epochfence.agents.history.model_messages import KeyConflictWarning, Repeate
 from epochfence.agents.identity.changed_tools import CallMatcher
 from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
+from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallSite, ModelCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
@@ -28,7 +29,6 @@ from epochfence.calls import Identity, Key
 from epochfence.calls.identity import StepIdentity
 from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.clients import call_ids
-from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.errors import UsageError
 
 

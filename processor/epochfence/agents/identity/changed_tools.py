@@ -25,6 +25,7 @@ from typing import Any
 from uuid import UUID
 
 from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
+from epochfence.agents.legacy.identities import is_equal_in_0_2_0
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments, to_json_value
 from epochfence.agents.values.classes import find_class, get_short_name
 from epochfence.agents.values.differences import Difference, iter_differences
@@ -32,7 +33,6 @@ from epochfence.agents.values.serialization import BYTES, get_classes_by_path
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY, MODEL_ARGUMENTS_KEY, UNLOGGED_KEY, StoredArguments
 from epochfence.agents.values.type_tags import has_enum
 from epochfence.calls.key_conflicts import find_differing_keys
-from epochfence.compat.agents.legacy_identities import is_equal_in_0_2_0
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
 

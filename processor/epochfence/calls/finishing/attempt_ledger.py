@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, TypedLedger
 from epochfence.calls.finishing import rules
-from epochfence.compat.calls.undo_barrier import set_undo_barrier
+from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRef
 

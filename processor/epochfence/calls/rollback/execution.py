@@ -35,6 +35,7 @@ from epochfence.calls.call_log import (
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.labels import get_user_labels
+from epochfence.calls.legacy.undo_barrier import count_lease_entries
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding, plan
@@ -52,7 +53,6 @@ from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
-from epochfence.compat.calls.undo_barrier import count_lease_entries
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.failed_undos import has_no_undo

@@ -14,6 +14,7 @@ from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.legacy.undo_barrier import count_lease_entries
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
 from epochfence.calls.rollback import plan
@@ -24,7 +25,6 @@ from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
-from epochfence.compat.calls.undo_barrier import count_lease_entries
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo

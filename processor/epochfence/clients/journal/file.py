@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 
+from epochfence.clients.journal.legacy_permissions import revoke_read_access
 from epochfence.clients.journal.statements import (
     ERASE_BODIES,
     FORMAT_VERSION,
@@ -32,7 +33,6 @@ from epochfence.clients.journal.statements import (
     SqlStartJournal,
     Value,
 )
-from epochfence.compat.clients.journal_permissions import revoke_read_access
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.log.file.sqlite_side_files import (

@@ -27,8 +27,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.compat.log.file_format_1 import migrate_format_1
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.log.file.legacy_format import migrate_format_1
 from epochfence.log.file.packs import BackReference
 from epochfence.log.file.packs import Row as Row
 from epochfence.log.file.processor_lock import LOCK_SUFFIX

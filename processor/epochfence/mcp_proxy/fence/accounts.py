@@ -19,8 +19,8 @@ import json
 import re
 from functools import lru_cache
 
-from epochfence.compat.mcp_proxy.stored_state import is_legacy_digest_ambiguous
 from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.legacy.stored_state import is_legacy_digest_ambiguous
 from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environment, resolve_headers
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest

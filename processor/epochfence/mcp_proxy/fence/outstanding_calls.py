@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 from typing import NamedTuple
 
-from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
+from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 

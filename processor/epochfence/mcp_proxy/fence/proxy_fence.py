@@ -25,8 +25,6 @@ from epochfence.calls.open_calls import UnfinishedCall, hash_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
-from epochfence.compat.mcp_proxy.undelivered_calls import import_undelivered_calls
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import Config, ToolConfig
@@ -43,6 +41,8 @@ from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
 from epochfence.mcp_proxy.fence.task_recovery import RecoveredTask, recover_task
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, UndoSessionProvider
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
+from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
+from epochfence.mcp_proxy.legacy.undelivered_calls import import_undelivered_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SessionFence

@@ -7,9 +7,9 @@ from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.clients import Permit
 from epochfence.clients.cluster_retries import retry
-from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
-from epochfence.compat.mcp_proxy.undelivered_calls import import_open_call
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
+from epochfence.mcp_proxy.legacy.undelivered_calls import import_open_call
 
 
 async def abort_lost_calls(

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from epochfence.calls import Calls, Effect, PersonNeeded
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
-from epochfence.compat.mcp_proxy.stored_state import LegacyCallJournal
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
@@ -29,6 +28,7 @@ from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths
+from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError

@@ -23,11 +23,11 @@ from typing import Any
 
 from epochfence.calls.call_log import CallLog, parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
+from epochfence.calls.legacy.undo_barrier import has_undo_barrier
 from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target
 from epochfence.calls.run_state import Run, RunPhase
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
-from epochfence.compat.calls.undo_barrier import has_undo_barrier
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger

@@ -7,9 +7,9 @@ from epochfence.calls import Calls
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.clients import Permit
-from epochfence.compat.mcp_proxy.stored_state import UndeliveredCall, read_undelivered_calls
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
+from epochfence.mcp_proxy.legacy.stored_state import UndeliveredCall, read_undelivered_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 

@@ -1,1 +1,0 @@
-"""Support for journal files created by older releases."""

@@ -1,1 +1,0 @@
-"""Migrations for SQLite logs written by older releases."""
