@@ -123,7 +123,9 @@ def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern:
     """Without a control, only a bare "not found" or the configured pattern proves absence."""
     if matches_absent_pattern or lookup.consists_of(_BARE_NOT_FOUND):
         return Evidence.ABSENT
-    has_failed = lookup.is_error or matches(_FAILURE_PREFIX, lookup.text)
+    # A record may begin with an empty error field, as in `{"error": null, "id": "A1"}`.
+    starts_with_empty_field = isinstance(lookup.data, dict) and not next(iter(lookup.data.values()), None)
+    has_failed = lookup.is_error or (matches(_FAILURE_PREFIX, lookup.text) and not starts_with_empty_field)
     if has_failed or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
         return Evidence.UNKNOWN
     return Evidence.PRESENT
