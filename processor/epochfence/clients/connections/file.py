@@ -405,7 +405,9 @@ class FileConnection(LogConnection):
             self._watches.deliver(record.key, committed)
 
     def _decode(self, record: DecisionRecord | CommittedRecord) -> CommittedDecision:
-        return decode_committed(self._topic_metadata.decisions_topic, CommittedRecord(*record), self._decoder)
+        if not isinstance(record, CommittedRecord):
+            record = CommittedRecord(*record)
+        return decode_committed(self._topic_metadata.decisions_topic, record, self._decoder)
 
     # ---- appending --------------------------------------------------------------------------------------------------
 
