@@ -35,6 +35,7 @@ from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 _BLOCKS_UNDO = (MismatchConsequence.ESCALATES, MismatchConsequence.ESCALATES_IF_READ)
@@ -50,7 +51,7 @@ class ToolFinding(NamedTuple):
     call_ids: list[str]
 
     def __str__(self) -> str:
-        calls = "1 call" if len(self.call_ids) == 1 else f"{len(self.call_ids):,} calls"
+        calls = pluralize(len(self.call_ids), "call")
         return printable(f"{self.tool}: {self.why}, so {self.consequence} ({calls}, such as {self.call_ids[0]})")
 
 
@@ -73,7 +74,7 @@ class ToolCheck:
     def __str__(self) -> str:
         if self.log_is_empty:
             return _NO_CALLS_MESSAGE
-        calls = "1 stored call" if self.calls == 1 else f"{self.calls:,} stored calls"
+        calls = pluralize(self.calls, "stored call")
         lines = [f"{calls} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
         lines += [f"caution: {finding}" for finding in self.cautions]

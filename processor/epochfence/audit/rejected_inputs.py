@@ -20,6 +20,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame
 from epochfence.wire.errors import DecodeError
@@ -133,7 +134,7 @@ class RejectionGroup:
     """The most recently read examples."""
 
     def __str__(self) -> str:
-        records = "1 record" if self.count == 1 else f"{self.count:,} records"
+        records = pluralize(self.count, "record")
         sender = f"the sender {self.kind.sender}" if self.kind.sender else "an unknown sender"
         location = f"{self.newest.topic}[{self.newest.partition}]@{self.newest.offset}"
         calls = f" Calls include {format_call_ids(self.call_ids)}." if self.call_ids else ""

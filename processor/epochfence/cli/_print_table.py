@@ -18,6 +18,7 @@ from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, Table
 from epochfence.operations.table_listing import UndoStates, get_outcome
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json
 
@@ -81,7 +82,7 @@ def format_totals(status_counts: Counter[StatusKey], positions: list[str]) -> li
     unsettled = sum(n for key, n in status_counts.items() if key.unsettled)
     total = status_counts.total()
     breakdown = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
-    total_text = "1 call" if total == 1 else f"{total:,} calls"
+    total_text = pluralize(total, "call")
     if breakdown:
         total_text += f": {breakdown}"
     return [f"{total_text}; {unsettled:,} unsettled", f"seq by partition: {', '.join(positions)}"]

@@ -15,6 +15,7 @@ from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
 from epochfence.operations.publishing.status import DEFAULT_ADDRESS
 from epochfence.settings import load_settings
+from epochfence.text.formatting import pluralize
 
 
 class RecordFormat(StrEnum):
@@ -101,6 +102,6 @@ def publish(
 def _format_summary(counts_by_topic: dict[str, int]) -> str:
     parts = []
     for topic, count in counts_by_topic.items():
-        records = f"{count:,} record{'' if count == 1 else 's'}"
+        records = pluralize(count, "record")
         parts.append(f"{records} to {topic}" if len(counts_by_topic) > 1 else records)
     return f"published {' and '.join(parts)}"

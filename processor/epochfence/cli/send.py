@@ -12,6 +12,7 @@ from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, notify, read_stdin_lines, set_write_error_policy
 from epochfence.clients.sender import Acknowledged, JsonLinesSender
 from epochfence.settings import load_settings
+from epochfence.text.formatting import pluralize
 
 EXIT_INTERRUPTED = 130
 """The exit code after Ctrl-C. Shells use 128 + SIGINT."""
@@ -81,7 +82,7 @@ def _print_summary(sender: JsonLinesSender, prefix: str) -> None:
     topic_counts = sorted(sender.acknowledged.items())
     breakdown = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topic_counts)
     total = sender.acknowledged.total()
-    summary = "1 event" if total == 1 else f"{total:,} events"
+    summary = pluralize(total, "event")
     if breakdown:
         summary += f": {breakdown}"
     print(f"acknowledged {summary}")

@@ -32,6 +32,7 @@ from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.commands import format_command
+from epochfence.text.formatting import ellipsize
 from epochfence.text.printable import printable
 
 _RESPONSE_TIMEOUT_MS = 30_000
@@ -150,8 +151,7 @@ def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -
         print_json(status._asdict() | {"arguments": arguments}, ensure_ascii=True)
         return
     arguments_text = json.dumps(arguments, ensure_ascii=False) if arguments else ""
-    if len(arguments_text) > _MAX_ARGUMENT_CHARS:
-        arguments_text = arguments_text[:_MAX_ARGUMENT_CHARS] + "…"
+    arguments_text = ellipsize(arguments_text, _MAX_ARGUMENT_CHARS)
     call = " ".join(filter(None, (status.call_id, status.tool, arguments_text)))
     reason = f" ({status.reason})" if status.reason else ""
     printer.print_text(printable(f"{status.state}: {call}{reason}"))

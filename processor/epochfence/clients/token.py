@@ -27,6 +27,7 @@ from urllib.parse import unquote_to_bytes
 from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
+from epochfence.text.formatting import ellipsize
 
 CALL_HEADER = "Epochfence-Call"
 TOKEN_HEADER = "Epochfence-Token"
@@ -208,4 +209,4 @@ def _decode_structured_string(name: str, value: str) -> str:
 
 def _excerpt(text: str) -> str:
     """Truncate and escape untrusted text for an error message."""
-    return ascii(text if len(text) <= 40 else f"{text[:40]}…")
+    return ascii(ellipsize(text, 40))

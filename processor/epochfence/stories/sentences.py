@@ -21,6 +21,7 @@ from epochfence.stories.bodies import get_call_arguments
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import suggest_commands
 from epochfence.stories.states import State
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 _IDENTIFIER_NAME = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)|.*[a-z]Id")
@@ -354,10 +355,10 @@ def _describe_related_calls(view: CallView) -> str:
 def format_state_counts(count_by_state: Mapping[State, int]) -> str:
     """Format counts such as `5 calls: 4 done, 1 needs a person`."""
     total = sum(count_by_state.values())
-    calls = "1 call" if total == 1 else f"{total:,} calls"
-    parts = [f"{count:,} {_pluralize(state, count)}" for state in State if (count := count_by_state.get(state))]
+    calls = pluralize(total, "call")
+    parts = [f"{count:,} {_format_state(state, count)}" for state in State if (count := count_by_state.get(state))]
     return f"{calls}: {', '.join(parts)}" if parts else calls
 
 
-def _pluralize(state: State, count: int) -> str:
+def _format_state(state: State, count: int) -> str:
     return "need a person" if state is State.NEEDS_A_PERSON and count != 1 else state

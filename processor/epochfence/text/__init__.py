@@ -1,1 +1,1 @@
-"""Text utilities: decoding user input, escaping terminal output, masking secrets and writing TOML."""
+"""Text utilities: decoding user input, formatting messages, escaping terminal output, masking secrets and writing TOML."""

@@ -23,6 +23,7 @@ from typing import Any, cast
 from epochfence.protocol.decisions import Chain, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Compensation, Event, Result
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.text.formatting import ellipsize
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
 
@@ -196,7 +197,7 @@ def _parse_field(field: dict[str, Any], values: dict[str, Any]) -> Any:
 def _preview(value: Any) -> str:
     """Truncate a value for an error message. Never use this for arguments or payloads, which may be secret."""
     text = value.text if isinstance(value, _FloatLiteral) else json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= _MAX_PREVIEW_CHARS else text[:_MAX_PREVIEW_CHARS] + "…"
+    return ellipsize(text, _MAX_PREVIEW_CHARS)
 
 
 def _parse_enum(name: str, avro_type: dict[str, Any], value: Any) -> StrEnum:

@@ -20,6 +20,7 @@ from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import has_no_effect, parse_json_object
 from epochfence.calls.conversations import Seen
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
+from epochfence.text.formatting import ellipsize
 
 _MAX_ARGUMENT_CHARS = 2_000
 _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the same request."
@@ -140,6 +141,5 @@ def format_redacted(logged: Seen, tool: FencedTool | None) -> str:
 
 def format_unredacted(logged: Seen, tool: FencedTool | None) -> str:
     arguments = json.dumps(_decode_arguments(logged, tool), ensure_ascii=False)
-    if len(arguments) > _MAX_ARGUMENT_CHARS:
-        arguments = arguments[:_MAX_ARGUMENT_CHARS] + "…"
+    arguments = ellipsize(arguments, _MAX_ARGUMENT_CHARS)
     return f"{_get_tool_name(logged, tool)}({arguments})"

@@ -15,13 +15,13 @@ from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import SuggestedCommand, format_tool_option
 from epochfence.stories.sentences import describe_orphan, short_tool_name
+from epochfence.text.formatting import ellipsize, pluralize
 from epochfence.text.printable import printable
 
 
 def truncate(text: str, max_chars: int) -> str:
     """Escape unprintable characters, then truncate with an ellipsis."""
-    escaped = printable(text)
-    return escaped if len(escaped) <= max_chars else escaped[: max_chars - 1] + "…"
+    return ellipsize(printable(text), max_chars, count_ellipsis=True)
 
 
 def escape_html(text: str) -> str:
@@ -205,7 +205,7 @@ def format_non_final_undo_warning(tool: str | None, call_count: int, sources: Se
     source_names = ", ".join(truncate(source, _MAX_NAME_CHARS) for source in sources[:_MAX_NAMES_SHOWN])
     more = f" and {len(sources) - _MAX_NAMES_SHOWN} more" if len(sources) > _MAX_NAMES_SHOWN else ""
     return (
-        f"{call_count:,} call{'' if call_count == 1 else 's'} of {tool_name} had a success after the OK of the "
+        f"{pluralize(call_count, 'call')} of {tool_name} had a success after the OK of the "
         f"compensator {source_names or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the "
         f"resource does not refuse late runs, open calls of {tool_name} with orphans=COMPENSATE"
     )

@@ -17,6 +17,7 @@ from epochfence.audit.verification.undo_order import UndoCall
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
+from epochfence.text.formatting import ellipsize
 
 # ---- field differences -----------------------------------------------------------------------------------------------
 
@@ -67,7 +68,7 @@ def format_field_value(name: str, value: Any) -> str:
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
     text = str(value)
-    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]}…"
+    return ellipsize(text, _MAX_VALUE_CHARS)
 
 
 # ---- findings ---------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice,
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.transport.messages import RpcMessage, build_response, to_line
+from epochfence.text.formatting import ellipsize
 
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
@@ -88,8 +89,7 @@ def format_ambiguous_repeat(tool: str, age_s: float, outcome: str | None) -> str
 
 def format_outcome_notice(tool: str, arguments: object, outcome: str) -> str:
     arguments_text = "" if arguments is None else json.dumps(arguments, ensure_ascii=False)
-    if len(arguments_text) > _MAX_ARGUMENT_CHARS:
-        arguments_text = arguments_text[:_MAX_ARGUMENT_CHARS] + "…"
+    arguments_text = ellipsize(arguments_text, _MAX_ARGUMENT_CHARS)
     return f"[epochfence] The earlier call {tool} {arguments_text} {outcome}"
 
 

@@ -11,6 +11,7 @@ import re
 from enum import StrEnum
 from typing import NamedTuple
 
+from epochfence.text.formatting import ellipsize
 from epochfence.text.printable import printable
 
 MAX_DETAIL_CHARS = 500
@@ -92,4 +93,4 @@ def parse_safe_reason_code(event_id: str) -> str | None:
 def sanitize_detail(text: str) -> str:
     """Collapse the text to one printable line of at most MAX_DETAIL_CHARS."""
     line = printable(" ".join(text[: 8 * MAX_DETAIL_CHARS].split()))  # the slice bounds the work on a huge text
-    return line if len(line) <= MAX_DETAIL_CHARS else line[: MAX_DETAIL_CHARS - 1] + "…"
+    return ellipsize(line, MAX_DETAIL_CHARS, count_ellipsis=True)

@@ -5,6 +5,8 @@ from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from os.path import commonprefix
 from typing import Any
 
+from epochfence.text.formatting import ellipsize
+
 _MAX_CHARACTERS = 400
 _CONTEXT_CHARACTERS = 80
 
@@ -33,8 +35,7 @@ def snapshot(state: Any) -> Any:
 def truncate(text: str, start: int = 0) -> str:
     """Return a bounded excerpt from `start`, with an ellipsis wherever text was cut."""
     head = "…" if start else ""
-    tail = "…" if len(text) > start + _MAX_CHARACTERS else ""
-    return head + text[start : start + _MAX_CHARACTERS] + tail
+    return head + ellipsize(text[start:], _MAX_CHARACTERS)
 
 
 def format_difference(expected: Any, observed: Any) -> tuple[str, str]:
