@@ -24,18 +24,21 @@ from epochfence.agents.history.model_messages import (
 from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.scope import call_sites
-from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model
-from epochfence.agents.tool_errors.summaries import summarize_error
+from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError
 from epochfence.agents.values.serialization import StoredValue, ValueChangedError, decode_bytes, has_omitted_fields
 from epochfence.calls import Ended
-from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.outcomes import Committed, Failed
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.errors import MisplacedError
+from epochfence.protocol.conventions.reason_codes import sanitize_detail
+from epochfence.text.secret_masking import mask_credentials
 
 _WORKER_THREAD_WARNING = (
     "runs in another thread, so that its caller can give it up. It is outside of its caller's database transaction: "
@@ -166,7 +169,7 @@ class ResultConverter:
         if isinstance(cause, Exception):
             self._invocation.withhold_sensitive_message(cause)
             logs_messages = should_record_messages(self._bridge.runtime.log.connection)
-            inputs = replace(inputs, error=summarize_error(cause, self._invocation.mask, logs_messages=logs_messages))
+            inputs = replace(inputs, error=_summarize_error(cause, self._invocation.mask, logs_messages=logs_messages))
         elif inputs.error is not None:
             inputs = replace(inputs, error=inputs.error._replace(message=self._invocation.mask(inputs.error.message)))
         return inputs
@@ -248,3 +251,24 @@ def _deserialize_result(
 
 async def _return_async(value: Any) -> Any:
     return value
+
+
+def _summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_messages: bool) -> ErrorSummary:
+    """Return the exception's class name and a message that is safe to show.
+
+    The message is the first available of:
+
+    1. the backend's reason for refusing the request, which is always shown, as it is for `no_effect` errors;
+    2. the exception's message, if messages are logged and it cannot hold an unlogged value that `mask` might miss;
+    3. the HTTP status.
+    """
+    first = error
+    # An exception group's own message only counts its errors.
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    message = format_refusal(first)
+    if not message and logs_messages and not is_withheld(error):
+        message = safe_str(first)
+    if not message and (response := classify(first).response) is not None:
+        message = f"status {response.status}"
+    return ErrorSummary(type(first).__name__, sanitize_detail(mask_credentials(mask(message))))

@@ -4,15 +4,16 @@ The dashboard and the list of escalated calls (those that need an operator) come
 other pages read the log through an `Archive`. A `Story` is a call's summary.
 """
 
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from math import ceil
+from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.console.charts import build_time_charts
 from epochfence.audit.console.dashboard import LogFollower
-from epochfence.audit.console.paging import PAGE_SIZE, Page, parse_page_number
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render import timeline
 from epochfence.audit.render.pages import render_page
@@ -30,6 +31,7 @@ from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]
 
+PAGE_SIZE = 50
 _DASHBOARD_MAX_CALLS = 10
 _MAX_EXPANDED_CALLS = 20
 _MAX_SEARCH_RESULTS = 1_000
@@ -42,6 +44,34 @@ _LIST_DEFAULTS: dict[str, Any] = {
     "page": None,
     "now_ms": None,
 }
+
+
+class Page(NamedTuple):
+    """A page of a list of `total` calls, numbered from 1."""
+
+    number: int
+    total: int
+
+    @classmethod
+    def nearest(cls, number: int, total: int) -> "Page":
+        """Clamp `number` to the last page, because the list shrinks as its calls are resolved."""
+        return cls(min(number, cls(number, total).last_number), total)
+
+    @property
+    def last_number(self) -> int:
+        """The number of the last page. An empty list has one page."""
+        return max(1, ceil(self.total / PAGE_SIZE))
+
+    @property
+    def rows(self) -> slice:
+        return slice((self.number - 1) * PAGE_SIZE, min(self.number * PAGE_SIZE, self.total))
+
+
+def _parse_page_number(query: Mapping[str, str]) -> int:
+    text = query.get("page", "1")
+    if not re.fullmatch("[1-9][0-9]{0,5}", text):
+        raise UsageError(f"{text!r:.40} is no page: give a number from 1 to 999999")
+    return int(text)
 
 
 class NotFoundError(EpochfenceError):
@@ -83,7 +113,7 @@ class PageRenderer:
             for summary in snapshot.escalated
             if tool in (None, summary.tool) and (cause is None or has_cause(summary, cause))
         ]
-        page = Page.nearest(parse_page_number(query), len(summaries))
+        page = Page.nearest(_parse_page_number(query), len(summaries))
         notes = ["The longest wait comes first." if summaries else "There are none."]
         if snapshot.stale_reason:
             notes.append(f"{snapshot.stale_reason}. This page may be out of date.")
@@ -104,13 +134,13 @@ class PageRenderer:
         time_range = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and call_filter == OutcomeFilter() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
-        limit = min(parse_page_number(query) * PAGE_SIZE, _MAX_SEARCH_RESULTS)
+        limit = min(_parse_page_number(query) * PAGE_SIZE, _MAX_SEARCH_RESULTS)
         result = find_calls(log, text, call_filter, time_range, limit=limit, anywhere=bool(query.get("anywhere")))
         heading = f"Calls with {text}" if text else "Calls"
         context = {"form_values": query, "is_search": True, "partial_matches": result.partial_matches}
         if result.total <= PAGE_SIZE:
             return self._render_call_list(heading, result.summaries, query, **context)
-        page = Page.nearest(parse_page_number(query), min(result.total, _MAX_SEARCH_RESULTS))
+        page = Page.nearest(_parse_page_number(query), min(result.total, _MAX_SEARCH_RESULTS))
         notes = ["The newest call comes first."]
         if result.total > page.total:
             notes.append(f"These are the newest {page.total:,} of {result.total:,} calls. `audit find` can print more.")
@@ -137,7 +167,7 @@ class PageRenderer:
         """Render calls with their counts by state: in full if there are few, else as paginated rows."""
         notes = [f"{format_state_counts(Counter(summary.state for summary in summaries))}."]
         if len(summaries) > _MAX_EXPANDED_CALLS:
-            page = Page.nearest(parse_page_number(query), len(summaries))
+            page = Page.nearest(_parse_page_number(query), len(summaries))
             return self._render(heading, summaries[page.rows], notes, page=page, query=query, **context)
         for summary in summaries:
             summary.log_options = self._log_options
