@@ -1,1 +1,1 @@
-"""Text utilities: decoding user input, formatting messages, escaping terminal output, masking secrets and writing TOML."""
+"""Text utilities: decoding input, formatting messages, escaping terminal output, masking secrets, writing TOML."""
