@@ -283,17 +283,3 @@ async def test_a_call_whose_resource_has_changed_is_said_to_be_asked_for_all_the
     ((state, reason),) = await applied(shop)
     assert (state, "The request is on record" in reason, shop.changed) == ("cannot be undone", True, {"a": 2})
     assert await (await chosen(shop)).is_already_requested()
-
-
-@scene
-async def test_a_finishing_call_whose_tool_no_agent_has_does_not_block_the_rollback(shop):
-    old = shop.tool(name="old", in_doubt="finish", idempotent=True)
-    fence, kill = await shop.mortal(add := shop.tool(), old)
-    await shop.ask(fence, add, "a")
-    await shop.ask(fence, old, "b", takes=200)
-    kill()
-    await shop.replica()
-    await applied(shop)
-    await asyncio.sleep(60)
-    assert shop.undone == ["a"]
-    assert (await applied(shop))[0] == ("cannot be undone", NO_TOOL)

@@ -24,14 +24,6 @@ async def has_undo_barrier(call_log: CallLog, call_ref: CallRef) -> bool:
     return _starts_with_barrier(await lease_ledger.read_records(await lease_ledger.fetch_head()))
 
 
-async def count_lease_entries(call_log: CallLog, call_ref: CallRef) -> int:
-    """Return the length of the lease ledger, which grows with each undo attempt, or 0 if it has only the barrier."""
-    head = await call_log.ledger(ledgers.undo_leases(call_ref)).fetch_head()
-    if head is None or (head.count == 1 and await has_undo_barrier(call_log, call_ref)):
-        return 0
-    return head.count
-
-
 def _starts_with_barrier(leases: list[LedgerRecord[UndoLeaseEntry]]) -> bool:
     return bool(leases) and leases[0].entry == LEGACY_UNDO_BARRIER
 

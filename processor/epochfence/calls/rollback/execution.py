@@ -35,7 +35,6 @@ from epochfence.calls.call_log import (
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.labels import get_user_labels
-from epochfence.calls.legacy.undo_barrier import count_lease_entries
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding, plan
@@ -522,7 +521,7 @@ class RollbackExecutor:
             async for state in states:
                 if is_settled(state):
                     return True
-        if await count_lease_entries(self._call_log, to_call_ref(undo_state)):
+        if await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry() is not None:
             return True
         execution.unavailable_tools.add(loaded.call.tool)
         return False

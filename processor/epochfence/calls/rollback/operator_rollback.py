@@ -13,8 +13,7 @@ from datetime import datetime
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, is_settled, to_call_ref
-from epochfence.calls.legacy.undo_barrier import count_lease_entries
+from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
 from epochfence.calls.rollback import plan
@@ -230,7 +229,7 @@ class OperatorRollback:
             forecast = _Forecast.WILL_UNDO
         return _PreviewRow(step, forecast, None, undo)
 
-    async def _fetch_undo_state(self, loaded: LoadedCall) -> OpenedState | None:
+    async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
         """Fetch the state of the compensation that removes the call's effect, or None if none was requested."""
         state: CallState | None = loaded.state
         if not isinstance(state, Committed):
@@ -312,7 +311,7 @@ class OperatorRollback:
                 return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
             if undo is None and is_rollback_finished:
                 return CANNOT_UNDO, LEFT_OUT
-            lease_count = 0 if undo is None else await count_lease_entries(self._call_log, to_call_ref(undo))
+            lease_count = await self._count_lease_entries(undo)
             is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
             # An escalation that predates this request is not final yet, because the agent may still retry the undo.
             if isinstance(undo, Escalated) and (is_rollback_finished or is_pickup_overdue or undo != row.undo):
@@ -327,6 +326,13 @@ class OperatorRollback:
                 break
             await asyncio.sleep(min(delay_s, 1))
         return _describe_unfinished(is_escalated=isinstance(undo, Escalated), was_attempted=len(lease_counts) > 1)
+
+    async def _count_lease_entries(self, undo: CallState | None) -> int:
+        """Return the length of the undo's lease ledger, which grows whenever a process attempts the undo."""
+        if undo is None or isinstance(undo, Cancelled):
+            return 0
+        head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
+        return 0 if head is None else head.count
 
     async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
         """Whether the log shows that an agent has started this undo.
