@@ -153,7 +153,7 @@ def test_each_former_name_resolves_through_an_old_path(path: str) -> None:
         old_paths = [old for old, new in MOVED.items() if ELSEWHERE.get(f"{old}.{former}", new) == path]
         assert old_paths, f"no old path leads to {former}"
         for old_path in old_paths:
-            assert getattr(import_module(f"epochfence.{old_path}"), former) is getattr(module, current), old_path
+            assert getattr(import_module(f"epochfence.{old_path}"), former) is attrgetter(current)(module), old_path
 
 
 @pytest.mark.parametrize("name", RENAMED_IN_PLACE)

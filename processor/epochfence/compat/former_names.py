@@ -250,7 +250,8 @@ FORMER_NAMES = {
         WITH_HOSTILE=UNCONDITIONAL_PROPERTY_COUNT diagram=render_diagram is_good=has_passed report=format_report
         trace_lines=to_trace_lines""",
     "simulation.explorer_events": """ANOTHER=CONFLICTING_PAYLOAD HELD=SUCCESS_PAYLOAD
-        answer_event=build_reply_event honest=iter_valid_events hostile=iter_hostile_events tool_call=build_tool_call""",
+        answer_event=build_reply_event honest=iter_valid_events hostile=iter_hostile_events
+        tool_call=build_tool_call""",
     "simulation.explorer_fold": "Folding=InterningFold decide=decide_and_commit",
     "simulation.last_writer": "is_broken=has_ghost_write last_writer=run_last_writer",
     "simulation.policies": """CallDraw=CallSample LONGEST_MS=MAX_DURATION_MS Shape=WorkloadProfile

@@ -15,8 +15,6 @@ from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, cast
 
-from epochfence.compat.former_names import get_former_names
-
 MOVED = {
     # Names of release 0.1.0.
     "audit.answers": "audit.verification.verifier",
@@ -455,6 +453,12 @@ Compiled modules define their aliases in their own source, because other compile
 _PACKAGE_PREFIX = "epochfence."
 
 
+def _load_former_names(module: ModuleType) -> dict[str, str]:
+    from epochfence.compat.former_names import get_former_names  # only programs that use an old path pay for it
+
+    return get_former_names(module)
+
+
 class _MovedModule(ModuleType):
     """A proxy that forwards attribute reads and monkeypatches to the module's new location."""
 
@@ -491,11 +495,11 @@ class _MovedModule(ModuleType):
         prefix = f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}."
         relocated = [name.removeprefix(prefix) for name in (*ELSEWHERE, *RENAMED) if name.startswith(prefix)]
         module = self._import_target("")
-        return sorted({*relocated, *dir(module), *get_former_names(module)} if module else relocated)
+        return sorted({*relocated, *dir(module), *_load_former_names(module)} if module else relocated)
 
     def _get_current_name(self, module: ModuleType, name: str) -> str:
         old_name = f"{self.__name__.removeprefix(_PACKAGE_PREFIX)}.{name}"
-        return RENAMED.get(old_name) or get_former_names(module).get(name, name)
+        return RENAMED.get(old_name) or _load_former_names(module).get(name, name)
 
     def _import_target(self, name: str) -> ModuleType | None:
         """Import the module that now defines `name`. Return None for an old package that held only submodules."""

@@ -45,7 +45,9 @@ RETRY_WHEN_FREE = "You may call it again, which waits once more."
 
 _EFFECT_MESSAGES = {
     ReportedEffect.ABSENT: "Any partial or late effect has been undone.",
-    ReportedEffect.BEING_UNDONE: "Any partial or late effect is being undone automatically, so do not undo it yourself.",
+    ReportedEffect.BEING_UNDONE: (
+        "Any partial or late effect is being undone automatically, so do not undo it yourself."
+    ),
     ReportedEffect.UNDER_WAY: "Its outcome is not known yet.",
     ReportedEffect.UNKNOWN: "It may have taken effect or may still do so, and it cannot be undone automatically.",
     ReportedEffect.ESCALATED: f"It may have taken effect. {FLAGGED}",

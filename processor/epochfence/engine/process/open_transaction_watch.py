@@ -29,7 +29,7 @@ class OpenTransactionWatch(threading.Thread):
         super().__init__(name="open transactions", daemon=True)
         self.hidden_inputs: list[HiddenInput] = []
         self._settings = settings
-        self._bootstrap = bootstrap
+        self._bootstrap_servers = bootstrap
         self._metrics = metrics
         self._producers: dict[HiddenInput, BlockingProducer | None] = {}
         self._logged: set[tuple[str, int, str]] = set()
@@ -55,7 +55,7 @@ class OpenTransactionWatch(threading.Thread):
 
     def _identify_producers(self, inputs: list[HiddenInput]) -> None:
         try:
-            with TransactionInspector(self._settings, self._bootstrap) as inspector:
+            with TransactionInspector(self._settings, self._bootstrap_servers) as inspector:
                 oldest = inspector.find_oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
         except (CannotAskError, EpochfenceError) as error:
             for hidden in inputs:
