@@ -9,6 +9,7 @@ import json
 import os
 import signal
 from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -33,7 +34,10 @@ def lives(tmp_path: Path) -> Iterator[ForkServer]:
 
 
 def test_killed_before_any_line_nothing_acts_twice_on_a_token(lives: ForkServer) -> None:
-    points = points_of(lives)[::EVERY]
+    by_module = defaultdict(list)  # sampled separately, so that a short module is never skipped
+    for after, line in points_of(lives):
+        by_module[line.split(":")[0]].append((after, line))
+    points = [point for of_module in by_module.values() for point in of_module[::EVERY]]
     assert {line.split(":")[0] for _, line in points} == set(MODULES.values())
     killed = 0
     for generation in range(0, len(points), GENERATION):

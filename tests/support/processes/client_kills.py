@@ -29,7 +29,7 @@ POINTS = (
     line(ToolGateway._handle_dispatch, "await run_tool"),
     line(ToolGateway._report_outcome, "await self._result_writer.submit"),
     line(ToolGateway._report_outcome, "await self._send"),
-    line(ToolGateway._on_decision, "self._undecided_results.pop"),
+    line(ToolGateway._on_decision, "del self._undecided_results"),
     line(Compensator._compensate, "await _run_undo"),
     line(Compensator._compensate, "await self._done_writer.submit"),
     line(Compensator._compensate, "await self._report_outcome"),
