@@ -194,7 +194,6 @@ def _get_settings_path() -> Path:
 
 
 def _find_env_variable(setting: str) -> str | None:
-    """Return the name of the setting's environment variable, matched case-insensitively, or None if it is unset."""
     return next((name for name in os.environ if name.lower() == f"{_ENV_PREFIX}{setting}".lower()), None)
 
 

@@ -87,7 +87,7 @@ class _StoredCall:
     tool: str
     runner: str | None
     mismatches: list[ArgumentMismatch]
-    view: CallView
+    view: CallView  # the call's state, updated by `take(decision)`
 
     @property
     def may_have_effect(self) -> bool:
@@ -132,11 +132,12 @@ def check_tools(
     """
     agent_prefix = "" if name is None else f"{name}/"
     current_tools, _ = collect_tools(tools)
+    # `was` lists a tool's former names.
     tools_by_name = {agent_prefix + alias: tool for tool in current_tools.values() for alias in (tool.name, *tool.was)}
     source_log = _open_log(log, connection)
     time_range = TimeRange(None if since is None else int(since.timestamp() * 1000))
     all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name)
-    agent_calls = [call for call in all_calls if call.runner == (name or "agent")]
+    agent_calls = [call for call in all_calls if call.runner == (name or "agent")]  # the default of an unnamed fence
     if not agent_calls:
         _reject_wrong_agent_name(all_calls, {tool_name.removeprefix(agent_prefix) for tool_name in tools_by_name})
         warnings.warn(_NO_CALLS_MESSAGE, stacklevel=2)
@@ -217,9 +218,9 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     stored = StoredArguments.parse(dispatch.arguments)
     values, mismatch_by_parameter = recover_arguments(tool.parameters, stored)
     mismatches: list[ArgumentMismatch] = []
-    if tool.undo is not None or tool.lookup is not None:
+    if tool.undo is not None or tool.lookup is not None:  # the callbacks that read the stored arguments
         mismatches += mismatch_by_parameter.values()
-    are_all_logged = stored.digests.keys() <= {MODEL_ARGUMENTS_KEY}
+    are_all_logged = stored.digests.keys() <= {MODEL_ARGUMENTS_KEY}  # other digests stand for unlogged values
     are_all_readable = all(mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
     if are_all_logged and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
         reason = "key= is new, has been removed, or gives another key for these values"
@@ -237,9 +238,10 @@ def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, sto
     if tool.key is None:
         return had_key
     if not had_key:
-        return call_id.startswith("step/")
+        return call_id.startswith("step/")  # the id of a call that certainly had no key
     try:
-        return call_id not in list_key_call_ids(CallArguments(tool, values, stored_name), tool.key, [], None)
+        arguments = CallArguments(tool, values, stored_name)
+        return call_id not in list_key_call_ids(arguments, tool.key, former_names=[], call=None)
     except UsageError:  # the key needs a value that the log does not have
         return False
 
@@ -247,7 +249,7 @@ def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, sto
 def _check_before_values(
     calls: list[_StoredCall], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]
 ) -> None:
-    """Add a mismatch to each call whose stored `before` value can no longer be deserialized.
+    """Add a mismatch to each call whose stored `before` value (the overwritten state) can no longer be deserialized.
 
     Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
     """

@@ -4,7 +4,8 @@ If the tool runs a Python function, that function is fenced, so the framework's 
 as with MCP or OpenAPI tools, requests go through a generated *stub*: a fenced function that takes `**arguments`. Tools
 are recognized by class name, to avoid importing frameworks that are not in use.
 
-A *refusal* is an error that proves that the tool had no effect. After any other error, the effect may exist.
+A *refusal* is an error that proves that the tool had no effect. After any other error, the effect may exist. The user's
+`refused` callback recognizes refusals, and `lookup` searches the backend for the effect.
 """
 
 import asyncio
@@ -73,8 +74,8 @@ class WrapOptions:
     original_lookup: Callable[..., object] | None = None
 
     def fence(self, function: Callable[..., Any]) -> Any:
-        """Return `function` fenced with these options."""
         no_effect = (*self.declaration.no_effect, ToolRefusedError)
+        # The copy must not share the mutable `fences` and `warned`.
         tool = replace(self.declaration, function=function, no_effect=no_effect, fences=[], warned=set())
         check_callback(tool, "lookup", self.original_lookup)
         return self.wrap(tool)
@@ -96,7 +97,6 @@ class WrapOptions:
 
 
 def is_tool_object(obj: object) -> bool:
-    """Return whether `make_fenced_copy` supports this object."""
     return _find_copier(obj) is not None
 
 

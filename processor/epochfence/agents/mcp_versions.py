@@ -29,7 +29,6 @@ IS_VERSION_1 = _MCP_VERSION.startswith("1.")
 
 
 def is_error(result: object) -> bool:
-    """Whether a tool's result reports a failure."""
     if IS_VERSION_1 and isinstance(result, types.CallToolResult):
         return bool(vars(result)["isError"])
     return bool(getattr(result, "is_error", False))
@@ -78,7 +77,6 @@ else:
         return error
 
     def get_meta_and_handle(context: Any) -> tuple[Mapping[str, Any] | None, object]:
-        """Return the request's `_meta` and an object that is unique to the request."""
         return dict(context.meta or ()), vars(context).setdefault("_epochfence", _RequestHandle())
 
     def get_subject(token: AccessToken) -> str | None:

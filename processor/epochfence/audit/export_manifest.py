@@ -156,7 +156,6 @@ class Manifest(_ManifestPart):
 
 
 def get_file_path(topic: str, partition: int) -> Path:
-    """Return the path of a topic-partition's file, relative to the export directory."""
     return Path(topic) / f"{partition}.avro"
 
 
@@ -234,7 +233,6 @@ def _parse_format_version(path: Path, text: str) -> Any:
 
 
 def _validate_manifest(path: Path, manifest: Manifest) -> None:
-    """Raise UsageError for a newer rules version, or if the partitions, files and topics are inconsistent."""
     if manifest.rules_version > RULES_VERSION:
         raise UsageError(
             f"{path}: its decisions were made under rules_version {manifest.rules_version}, and this version knows "

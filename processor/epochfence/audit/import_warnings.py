@@ -21,10 +21,7 @@ def count_skipped_offsets(manifest: Manifest) -> int:
 
 
 def find_kafka_import_blocker(export: Archive, manifest: Manifest) -> str | None:
-    """Return why the export cannot be imported into Kafka, or None.
-
-    The importer can reproduce any offset gap except a gap of exactly one before the first record.
-    """
+    """Return why Kafka cannot take the export, or None. Only a gap of one before the first record is a problem."""
     for file in _get_input_files(manifest):
         if file.records != file.next_offset:
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
@@ -62,6 +59,7 @@ def _describe_missing_records(manifest: Manifest) -> Iterator[str]:
     truncated = [_format_topic_partition(file) for file in _get_input_files(manifest) if file.first_offset > 0]
     if examples := ", ".join(truncated[:_MAX_EXAMPLES]):
         yield f"the oldest events are deleted, as in {examples}. A retention on the topics does that"
+    # A partition has decisions (`ends_at`), but its table has no checkpoint.
     if any(partition.ends_at is not None and partition.table_seq is None for partition in manifest.partitions):
         yield "epoch-table has no checkpoint yet. Export again when the processor has written it"
 

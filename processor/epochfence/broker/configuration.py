@@ -76,10 +76,7 @@ def build_server_properties(port: int, controller_port: int, data_directory: Pat
 def build_secure_server_properties(
     port: int, controller_port: int, internal_port: int, data_directory: Path, tls_properties: Mapping[str, str]
 ) -> str:
-    """Return server.properties for a broker with TLS, SCRAM and ACLs.
-
-    `tls_properties` holds the keystore and truststore settings.
-    """
+    """Return server.properties for TLS, SCRAM and ACLs. `tls_properties` sets the keystore and truststore."""
     properties = {
         **SINGLE_NODE_PROPERTIES,
         **_SECURE_PROPERTIES,

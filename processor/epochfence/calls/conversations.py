@@ -14,8 +14,12 @@ fall behind it: if an agent books a flight and crashes before saving the result,
 6. A keyed call can have several requests. If the history has any of them, rules 2 and 3 apply even if another is
    missing.
 
-`Seen` is one call, and `Unseen` the updates to report. `Permit` is the state of an open call. A *keyed* call is shared
-by all requests with its business key. A *finishing* call is completed instead of undone after a timeout.
+The bookmark holds the number of entries read (`seen_count`) and the earlier positions to revisit: `unreported` if there
+was nothing to report yet, and `awaiting_outcome` if an escalation or the start of a rollback was reported.
+
+A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened. It is
+*settled* when neither tool nor undo has work left. A *keyed* call is shared by all requests with its business key. A
+*finishing* call is completed instead of undone after a timeout.
 """
 
 import asyncio
@@ -80,7 +84,7 @@ _AwaitedRecord = LedgerRecord[CallUnreported]
 _OPEN_TIMEOUT_MS = 60_000
 _REQUERY_INTERVAL_S = 30
 _IN_PROGRESS_OUTCOMES = (None, AttemptOutcome.KEPT)
-"""The stored attempt outcomes with which a timed-out finishing call still counts as in progress."""
+"""A timed-out finishing call is in progress while it is being retried (None), or its late result is being kept."""
 
 
 class Seen(NamedTuple):
@@ -94,7 +98,7 @@ class Seen(NamedTuple):
     number: int = 0
     """The position of `entry` in the conversation ledger."""
     facts: AdviceInputs = AdviceInputs()
-    """Set by `Calls.add_facts`."""
+    """Details that choose the wording for the model. Set by `Calls.add_facts`."""
 
     @property
     def request(self) -> RequestView:
@@ -153,7 +157,7 @@ async def fetch_updates(
     fetched, and `exclusive_run` if the caller is in one.
     """
     head = head or await call_log.ledger(ledgers.conversation(conversation)).fetch_head()
-    if head is None or head.incarnation is None:
+    if head is None or head.incarnation is None:  # the conversation has no ledger
         return Unseen(bookmark)
     old_bookmark = Bookmark.parse(bookmark, head)
     records = await read_pending_records(call_log, agent, conversation, head, bookmark, exclusive_run)
@@ -183,8 +187,6 @@ async def read_pending_records(
 
 
 class _UpdateCollector:
-    """One pass of `fetch_updates`, which builds the updates and the next bookmark."""
-
     def __init__(
         self,
         call_log: CallLog,
@@ -203,7 +205,7 @@ class _UpdateCollector:
         self._deadline_s = deadline_s
         self._exclusive_run = exclusive_run
         self._new_bookmark = Bookmark(head.count)
-        self._updates = Unseen(None)
+        self._updates = Unseen(bookmark=None)
         self._undo_by_missing_id: dict[str, OpenedState | None] = {}
         """The calls handled under rule 1, each with the state of its undo call, if any."""
 
@@ -297,8 +299,8 @@ class _UpdateCollector:
         labels = (await self._call_log.fetch_tool_call(state.call_id, state.incarnation)).labels
         if KEY_LABEL not in labels or labels.get(CONVERSATION_LABEL) == ledgers.to_label(self._conversation):
             return True
-        holds = await record_reuse(self._call_log, state, self._conversation, None)
-        return not holds.is_withheld
+        holds = await record_reuse(self._call_log, state, self._conversation, parent=None)
+        return not holds.is_withheld  # a rollback withholds the result from reuse
 
     def _may_still_open(self, entry_ms: int) -> bool:
         """Return whether an entry's ToolCall may still be in transit. After that, its writer is presumed dead."""
@@ -384,11 +386,11 @@ class _UpdateCollector:
         if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
-        has_ended = not isinstance(state, Permit) and is_final(state)
+        has_ended = not isinstance(state, Permit) and is_final(state)  # settled, succeeded or failed
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-            self._updates.ends.append(Seen(awaited.entry.to_fields(), call, state, None, awaited.number))
+            self._updates.ends.append(Seen(awaited.entry.to_fields(), call, state, undo=None, number=awaited.number))
         if has_ended:
             return
         if is_escalation_reported or is_new_escalation:
@@ -429,6 +431,7 @@ def _index_awaited_calls(records: list[_Record]) -> dict[str, _AwaitedRecord]:
     for record in records:
         if isinstance(entry := record.entry, CallUnreported):
             first = awaited_by_id.get(entry.call_id)
+            # `expects_undo`: the caller was told "not done", so a successful undo is no news to it.
             if first is None or (first.entry.expects_undo and not entry.expects_undo):
                 awaited_by_id[entry.call_id] = LedgerRecord(record.number, record.at_ms, entry)
     return awaited_by_id
@@ -446,6 +449,7 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
             min_depth_by_id[awaited.call_id] = min(depth, min_depth_by_id.get(awaited.call_id, math.inf))
     delivered_ids = set()
     for entry in entries:
+        # Without metadata, a later turn reported the outcome. With it, a repeated request received it.
         if not isinstance(entry, CallReported) or entry.metadata is None or is_missing(entry.to_request_dict()):
             continue
         if _get_nesting_depth(entry.metadata) <= min_depth_by_id.get(entry.call_id, math.inf):
@@ -523,7 +527,7 @@ async def _find_unsettled_parent(
     while call_id is not None and call_id not in exempt_ids:
         state, undo = await call_log.fetch_with_undo(await _wait_while_open(call_log, call_id, deadline_s))
         if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):
-            break
+            break  # `Kept`: aborted, but its effect is not undone
         if not is_settled(undo or state):
             return undo or state
         call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)

@@ -7,7 +7,7 @@ conversation's ledger (an append-only list in the log) decides which run owns th
 2. Another run's later mark, or a later `rollback(after_turn=...)`, supersedes it.
 3. Calls that it appended before that point continue. Later ones do not start.
 
-Every append returns the ledger's head, so the check needs no extra request.
+Every append returns the ledger's *head* (its name and entry count), so the check needs no extra request.
 
 A call's entry and its ToolCall are sent concurrently, so a newer run may see the entry first. It waits up to
 CALL_OPEN_TIMEOUT_S for the call. A call that takes over half that time to open rechecks its run before starting.
@@ -44,7 +44,7 @@ def find_new_owner(entry: ConversationEntry, agent: str) -> str | None:
     """Return the id of the run or rollback that takes over the conversation with this entry, if any."""
     if entry.agent != agent:
         return None
-    if isinstance(entry, RollbackStarted) and entry.supersedes:
+    if isinstance(entry, RollbackStarted) and entry.supersedes:  # it has `after_turn`
         return entry.call_id
     return entry.run_id if isinstance(entry, TurnMark) else None
 
@@ -118,6 +118,7 @@ class ExclusiveRun:
             if self._checked_head is not None:
                 return None
             ledger = calls.ledger(ledgers.conversation(conversation))
+            # `append` returns None if the log does not support ledgers. `require_head` then raises, naming the option.
             head = await ledger.append(replace(mark, run_id=self.id)) or await ledger.require_head("exclusive=True")
             self._agent = mark.agent
             self._checked_head = head
@@ -131,11 +132,11 @@ class ExclusiveRun:
             raise SupersededError(_SUPERSEDED_MESSAGE)
 
     async def check(self, head: LedgerHead | None = None) -> LedgerHead:
-        """Raise SupersededError if the run is superseded at `head`. A missing or foreign head is fetched instead."""
+        """Raise SupersededError if the run is superseded at `head`. Fetch it if None or of another ledger."""
         assert self._checked_head is not None, "the run has begun"
         if head is None or head.name != self._checked_head.name:
             head = await self._ledger.require_head("exclusive=True")
-        is_same_ledger = head.incarnation == self._checked_head.incarnation
+        is_same_ledger = head.incarnation == self._checked_head.incarnation  # False if it expired and was recreated
         for record in await self._ledger.read_records(head, self._checked_head.count if is_same_ledger else 0):
             if find_new_owner(record.entry, self._agent) not in (None, self.id):
                 self._is_superseded = True
@@ -149,5 +150,5 @@ class ExclusiveRun:
         assert self._checked_head is not None, "the run has begun"
         while True:
             head = await self.check(await self._ledger.append(mark, expect=self._checked_head.count))
-            if head.accepted or head.closed:
+            if head.accepted or head.closed:  # appended, or the ledger takes no more entries
                 return head

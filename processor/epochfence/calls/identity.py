@@ -38,7 +38,6 @@ AmbiguityCheck = Callable[[ToolCall], Exception | None]
 
 
 def build_run_id(first_id: str, number: int) -> str:
-    """Return the call_id of run `number`, counting from 0."""
     return call_ids.for_business_key("again", first_id, str(number)) if number else first_id
 
 
@@ -67,7 +66,7 @@ class Identity:
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
-        self.is_minted = not call_id
+        self.is_minted = not call_id  # the id is random
         self._is_same = is_same
         self._check_ambiguity = doubt_about
         self._fallback_id = changed_id
@@ -94,7 +93,7 @@ class Identity:
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the existing call at `first_id` is this call. If not, call `choose` again."""
-        if isinstance(state, Cancelled):
+        if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
         call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
@@ -208,7 +207,7 @@ async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> i
         if newest is not None and newest.entry.number >= number:
             return newest.entry.number
         response = await ledger.append(NewestRun(number), expect=head.count, keep_ms=KEY_RETENTION_MS)
-        if response is None or response.accepted:
+        if response is None or response.accepted:  # None: no ledger support. Not accepted: another writer was first
             break
     return number
 
@@ -264,7 +263,6 @@ class StepIdentity(Identity):
         return self._slots.lock
 
     async def choose(self, calls: CallLog) -> None:
-        """Choose the slot of an identical call from an earlier attempt, or else the first free slot."""
         slots = self._slots
         if slots.keyed_call_count and not slots.has_no_gaps:
             await self._scan_legacy_gaps(calls)

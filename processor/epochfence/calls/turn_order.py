@@ -3,9 +3,9 @@
 The input is the conversation's ledger: its requests, and a `TurnMark` for the start and end of each turn. Turns can
 overlap and retries can arrive late, so ledger order alone is not enough:
 
-1. A call belongs to the turn named in its entry, or to the turn that adopted it. Otherwise it belongs to the most
-   recently started turn, unless a model made it after that turn ended.
-2. A turn follows the turn that the application declared as its `after`.
+1. A call belongs to the turn named in its entry, or to a retried turn that *adopted* it by showing it to the model.
+   Otherwise it belongs to the most recently started turn, unless a model made it after that turn ended.
+2. A turn follows the turn that the application declared as its `after` (`TurnMark.previous_turn`).
 3. Turns not related by rule 2 are ordered by their start positions.
 
 For example, turn 2 declares `after=1`, and a slow call of turn 1 is logged during turn 2. A rollback after turn 1 keeps
@@ -25,7 +25,6 @@ TurnId: TypeAlias = str | int | UUID
 
 
 def validate_turn_id(name: str, value: object) -> str:
-    """Return the turn id as a string, or raise UsageError naming the parameter `name`."""
     if not isinstance(value, TurnId) or isinstance(value, bool):
         raise UsageError(f"{name} must be the id of a turn: a str, an int or a UUID, not a {type(value).__name__}")
     if value == "":
@@ -77,7 +76,7 @@ class TurnOrder:
             # A retry may change its predecessor, unless that would create a cycle.
             if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
                 self._predecessor_by_turn[mark.turn] = mark.previous_turn
-        if not mark.is_end or (is_new and mark.is_declared):
+        if not mark.is_end or (is_new and mark.is_declared):  # a declared turn may have only an end mark
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._current_turn:
             self._has_current_ended = True

@@ -65,7 +65,6 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
 
 
 def _describe_position(partition: TablePartition) -> str:
-    """Return the partition's checkpoint sequence number as text, and warn if its table is being rebuilt."""
     if partition.checkpoint is not None:
         return f"{partition.partition_id}: {partition.checkpoint.seq}"
     if partition.has_calls:
@@ -136,7 +135,6 @@ def _format_alert(record: CallRecord) -> str:
 
 
 def print_call(printer: LinePrinter, call: LocatedCall, undos: UndoStates) -> None:
-    """Print a call's record, one field per line."""
     state = get_outcome(call.record, undos)
     printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))
     printer.print_row(_build_field_row("partition", str(call.partition)))

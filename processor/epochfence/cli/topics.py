@@ -52,8 +52,6 @@ class AclFormat(StrEnum):
 
 
 class TopicTool(StrEnum):
-    """The provisioning tool to print topic definitions for."""
-
     KAFKA_TOPICS = "kafka-topics"
     STRIMZI = "strimzi"
     TERRAFORM = "terraform"

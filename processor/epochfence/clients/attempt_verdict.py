@@ -44,7 +44,7 @@ def classify_attempt(
     *,
     is_declared_no_effect: bool,
     earlier_in_doubt: bool = False,
-    trusts_own_status: bool = False,
+    trusts_own_status: bool = False,  # a status code on the tool's own exception class may prove a refusal
 ) -> AttemptVerdict:
     """Apply the module's table. `error` is None if the tool returned or its lookup found the result."""
     if error is None:

@@ -69,7 +69,7 @@ class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of t
     The function is retried in the next epoch. `payload` is stored in the log.
     """
 
-    remark: str = ReasonCode.NOT_UNDONE
+    remark: str = ReasonCode.NOT_UNDONE  # the reason code to log
 
     def __init__(self, payload: Body = None) -> None:
         super().__init__()
@@ -156,8 +156,8 @@ class Compensator(DispatchLoop):
     """
 
     one_at_a_time_of_a_call = True
-    skips_finished_calls = True
-    answers_with = Compensation
+    skips_finished_calls = True  # at startup, their old decisions need not be read
+    answers_with = Compensation  # the event that reports an outcome
 
     def __init__(
         self,
@@ -236,7 +236,7 @@ class Compensator(DispatchLoop):
     def postpone(self, run: CompensationRun) -> None:
         """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
         open_dispatch = self._dispatches.get(run.call_id, run.token)
-        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
+        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))  # delayed, or ready
         if open_dispatch is not None and (run.call_id, run.token) not in waiting:
             self._enqueue(open_dispatch)
 
@@ -288,17 +288,13 @@ class Compensator(DispatchLoop):
         self._policy.on_start([undo for undo in self._dispatches if not self._has_handler(undo.tool)])
 
     async def _close(self) -> None:
-        """Stop sending alerts, and wait for the journal's last reads and writes."""
         await self._policy.close()
         await self._alerts.close()
         await self._done_reader.close()
         await self._done_writer.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Save the read positions, erase accepted payloads, and periodically prune the journal.
-
-        The positions never advance past an undelivered alert.
-        """
+        """Save the read positions, but never past an undelivered alert. Erase accepted payloads, and prune."""
         now_ms = self._connection.now_ms()
         positions = self._policy.hold_back_positions(positions)
         positions = self._alerts.hold_back_positions(positions)
@@ -331,6 +327,7 @@ class Compensator(DispatchLoop):
         }
         await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
         self._calls_to_drain = frozenset(open_dispatch.call_id for open_dispatch in self._dispatches)
+        # A pending undo may depend on a newer one. In that case None lets all undos start.
         self._start_draining(None if self._policy.has_dependent_undos else self._calls_to_drain)
         self._policy.on_stopping()
         await self._wait_until(lambda: not self._count_pending_undos())
@@ -359,7 +356,6 @@ class Compensator(DispatchLoop):
     # ---- running an undo ---------------------------------------------------------------------------------------------
 
     def _start_delay_s(self, open_dispatch: OpenDispatch) -> float:
-        """Combine the head start of the process that made the call with an exponential retry backoff."""
         failures = open_dispatch.attempt - 1
         backoff_ms = backoff_delay(failures - 1, self._retry_first_ms, self._retry_max_ms) if failures > 0 else 0
         head_start_ms = self._remaining_head_start_ms(open_dispatch)
@@ -393,7 +389,7 @@ class Compensator(DispatchLoop):
         if done is not None:
             self._erase_payload_once_accepted(done)
             await self._report_outcome(open_dispatch, done.execution_id, Outcome.OK, done.payload)
-        elif self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not None:
+        elif self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not None:  # not superseded meanwhile
             await self._compensate(function, open_dispatch, dispatch)
 
     def _erase_payload_once_accepted(self, done: Done) -> None:
@@ -413,7 +409,6 @@ class Compensator(DispatchLoop):
     async def _compensate(
         self, function: CompensationFunction, open_dispatch: OpenDispatch, dispatch: Dispatch
     ) -> None:
-        """Run one undo attempt, journal it if it succeeded, and report the outcome."""
         execution_id = new_id()
         run = CompensationRun(
             call_id=open_dispatch.call_id,
@@ -440,6 +435,7 @@ class Compensator(DispatchLoop):
             execution_id = stored.execution_id
             payload = stored.payload
             self._erase_payload_once_accepted(stored)
+        # `reason` is a reason code, optionally followed by a newline and details.
         elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO)):
             self._log_repeated_failure(run, dispatch.idempotency_key, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
@@ -459,7 +455,7 @@ class Compensator(DispatchLoop):
     ) -> None:
         """Send a Compensation under the dispatch's token. `reason` explains a failed or unknown outcome."""
         event = Compensation(
-            event_id=new_id(reason),
+            event_id=new_id(reason),  # the reason travels inside the id
             call_id=open_dispatch.call_id,
             epoch=open_dispatch.token.epoch,
             incarnation=open_dispatch.token.incarnation,
@@ -494,10 +490,7 @@ class Compensator(DispatchLoop):
             self._policy.on_caught_up()
 
     def _on_decision(self, committed: CommittedDecision) -> None:
-        """Track the decided input offsets, and follow up on this compensator's own events.
-
-        An accepted event's payload can be erased from the journal. An oversized event is resent without its payload.
-        """
+        """Track decided offsets. Queue an accepted payload for erasure, and resend an oversized event without it."""
         self._alerts.apply(committed)
         self._policy.apply(committed)
         decision = committed.decision
@@ -524,7 +517,7 @@ os.register_at_fork(after_in_child=_RUNNING_COMPENSATORS.clear)
 
 
 class MissingCompensatorCheck:
-    """Warns when a tool runs without a compensator, since any call may be aborted and need an undo.
+    """Warns once per tool that runs without a compensator, since any call may be aborted and need an undo.
 
     Only compensators in this process are visible. `compensated_elsewhere` disables the check.
     """
@@ -535,7 +528,6 @@ class MissingCompensatorCheck:
         self._checked_tools: set[str] = set()
 
     def warn_if_missing(self, tool: str) -> None:
-        """Warn, once for each tool, if no compensator in this process undoes the tool."""
         if self._compensated_elsewhere or tool in self._checked_tools:
             return
         self._checked_tools.add(tool)
@@ -553,10 +545,7 @@ def _is_compensation(dispatch: Dispatch) -> bool:
 
 
 async def _run_undo(function: CompensationFunction, run: CompensationRun, include_messages: bool) -> FunctionOutcome:
-    """Run an undo function and classify its outcome. `include_messages` adds the error message to the reason.
-
-    Raises only NoAnswer and CancelledError.
-    """
+    """Raises only NoAnswer and CancelledError. `include_messages` adds the error message to the reason."""
     result = await run_and_capture(function, run, threads=callback_threads)
     if isinstance(result.error, NoAnswer):
         raise result.error

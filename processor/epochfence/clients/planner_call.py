@@ -1,4 +1,4 @@
-"""Drive one planner call from opening to outcome, and run its tool in this process.
+"""Drive one call of a planner (the client that requests calls) to its outcome, and run its tool in this process.
 
 Several planners may request the same call, but only the one with the *right to start* may run the tool. The right
 belongs to an event: the opening ToolCall if it was decided while its sender was still waiting, and otherwise the first
@@ -50,7 +50,6 @@ _HELD_ELSEWHERE = "another's"
 
 
 def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
-    """Build the event that asks the processor to fence the permit's epoch."""
     return Timeout(new_id(), permit.call_id, permit.epoch, permit.incarnation, Cause.DEADLINE, source, now_ms)
 
 
@@ -73,10 +72,7 @@ async def wait_for_decision(watch: Watch, deadline_s: float) -> CommittedDecisio
 
 
 def poll_decision(watch: Watch) -> CommittedDecision | None:
-    """Return the next decision if it has already arrived, otherwise None.
-
-    Steps the `next()` coroutine manually: it completes without suspending if a decision is ready.
-    """
+    """Return the next decision if it has arrived, else None. If it has, `next()` completes without suspending."""
     # An optional shortcut, which user-defined watches may not provide.
     if getattr(watch, "would_wait", False):
         return None
@@ -127,13 +123,11 @@ class RunningTools:
         self._slots = Bulkhead()
 
     def start(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
-        """Run the tool and report its result, in a background task."""
         self._compensator_check.warn_if_missing(run.tool)
         self.track(asyncio.get_running_loop().create_task(self._run(function, run, permit)))
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
-        """The tasks that `close` waits for."""
         return list(self._tasks)
 
     def track(self, task: "asyncio.Task[Any]") -> None:
@@ -162,7 +156,6 @@ class RunningTools:
             log.error("a tool's answer did not reach the log", call_id=run.call_id, why=str(error))
 
     async def _run_and_report(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
-        """Run the tool and send its result, retrying until it is acknowledged."""
         try:
             outcome, payload, reason = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
@@ -274,7 +267,7 @@ class CallDriver:
         decisions = await self._history.fetch_decision_metadata()
         first_dispatch = decisions[0].dispatch if decisions else None
         if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
-            return _HELD_ELSEWHERE
+            return _HELD_ELSEWHERE  # fenced already, or not dispatched to this planner's name
         return find_winning_event_id(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
@@ -359,7 +352,6 @@ class CallDriver:
         await _await_append(self._decision_timeout_ms / 1000, self._connection.append(event))
 
     def _replay_if_initiator(self, decision: Decision, permit: Permit) -> None:
-        """Rerun the tool if this planner's own event caused a new CALL dispatch."""
         dispatch = decision.dispatch
         is_initiator = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
         if self._local_tool is not None and dispatch is not None and dispatch.action is Action.CALL and is_initiator:
@@ -367,7 +359,7 @@ class CallDriver:
 
 
 def _invalidates_permit(decision: Decision, permit: Permit) -> bool:
-    if decision.status is None:
+    if decision.status is None:  # the decision carries no state of the call
         return False
     has_same_token = (decision.incarnation, decision.live_epoch) == permit.token
     return decision.status is not Status.INFLIGHT or not has_same_token

@@ -12,8 +12,6 @@ _POLL_INTERVAL_S = 0.05
 
 
 class Interrupted(KeyboardInterrupt):
-    """The demo received a stop signal."""
-
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
         self.signum = signum

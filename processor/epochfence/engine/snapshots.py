@@ -68,8 +68,8 @@ class SnapshotWriter:
         self._restore_future = None
         self._interval_start_seq = 0
         for record in sorted(unfinished, key=lambda record: record.seq):
-            entry = self.index.entries[record.call_id] = SnapshotEntry(record.tool, record.incarnation or 0, [])
-            if record.call_seq == 1:
+            entry = self.index.entries[record.call_id] = SnapshotEntry(record.tool, record.incarnation or 0, marks=[])
+            if record.call_seq == 1:  # the call has only one decision, so its marks are complete
                 entry.add(record.seq)
             else:
                 self._partial_entries.append(PartialEntry(record.call_id, record.opened_at_ms, entry))
@@ -77,10 +77,7 @@ class SnapshotWriter:
             self._restore_future = self._start_restore(self._partial_entries, seq)
 
     def build_header_if_due(self, checkpoint: Checkpoint, transaction_bytes: int, available_bytes: int) -> bytes | None:
-        """Return a snapshot header for a transaction's last decision, if one is due and there is room for it.
-
-        Call this once per transaction.
-        """
+        """Return a snapshot header for the last decision, if one is due and fits. Call this once per transaction."""
         self._interval_bytes += transaction_bytes
         max_entries = min(len(self.index.entries), MAX_ENTRIES)
         interval = self._interval * max(1, max_entries // _ENTRIES_PER_INTERVAL)
@@ -114,7 +111,7 @@ class SnapshotWriter:
             return False
         entries = self.index.entries
         for call_id, _, later in self._partial_entries:
-            if entries.get(call_id) is later:
+            if entries.get(call_id) is later:  # the call is still unfinished
                 entries[call_id] = _merge_entries(future.result()[later.incarnation], later)
         # Drop calls whose decisions were all deleted: a full scan would not find them either.
         readable = [item for item in entries.items() if item[1].marks]
@@ -146,7 +143,7 @@ def read_entries(
     # 1. The last snapshot, and the decisions after it.
     newest = find_newest_snapshot(history, topic, decoder, Bounds(earliest, end))
     if newest is not None and newest.snapshot.seq <= until_seq:
-        lists_all_calls = newest.snapshot.read_from_seq == newest.snapshot.seq
+        lists_all_calls = newest.snapshot.read_from_seq == newest.snapshot.seq  # lower if some calls did not fit
         restored = _make_empty_entries(partial_entries) if lists_all_calls else {}
         restored |= {entry.incarnation: entry for entry in newest.snapshot.entries}
         _add_marks(restored, read_decisions(partial_entries, newest.offset))
@@ -166,14 +163,14 @@ def read_entries(
 
 def _make_empty_entries(partial_entries: list[PartialEntry]) -> EntriesByIncarnation:
     entries = (call.entry for call in partial_entries)
-    return {entry.incarnation: SnapshotEntry(entry.tool, entry.incarnation, []) for entry in entries}
+    return {entry.incarnation: SnapshotEntry(entry.tool, entry.incarnation, marks=[]) for entry in entries}
 
 
 def _add_marks(entries: EntriesByIncarnation, decisions: Iterable[Decision]) -> set[int]:
     """Add the missing marks to `entries`. Return the incarnations whose first decision was seen."""
     opened = set()
     for decision in decisions:
-        mark = to_snapshot_mark(decision)
+        mark = to_snapshot_mark(decision)  # 0 if the decision changed nothing
         entry = entries.get(decision.incarnation or 0)
         if mark and entry is not None and mark not in entry.marks:
             entry.add(mark)
@@ -183,10 +180,7 @@ def _add_marks(entries: EntriesByIncarnation, decisions: Iterable[Decision]) -> 
 
 
 class BackgroundRestores:
-    """Runs `read_entries` in threads, at most one per partition.
-
-    `open_history` is called with the partition and a `should_stop` callback.
-    """
+    """Runs `read_entries` in at most one thread per partition. `open_history` takes (partition, should_stop)."""
 
     def __init__(
         self,

@@ -48,13 +48,10 @@ _RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under
 
 @dataclass(frozen=True, slots=True)
 class TableRewrite:
-    """The writes that bring `epoch-table` up to date.
+    """The writes that bring `epoch-table` up to date."""
 
-    A record of None deletes its key. `checkpoint` is None if the partition has no sealed decision yet.
-    """
-
-    records: dict[str, CallRecord | None]
-    checkpoint: Checkpoint | None
+    records: dict[str, CallRecord | None]  # None deletes the key
+    checkpoint: Checkpoint | None  # None if the partition has no sealed decision yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,12 +149,12 @@ class Recovery:
             last_record, sealed_runs, missing_seq = None, 0, None
             for record in self._history.read(self._decisions_topic, start, bounds.high_watermark):
                 preview = self._decode_or_raise(record, self._output_decoder.peek)
-                if seal.add(record, preview.seq, preview.checkpoint):
+                if seal.add(record, preview.seq, preview.checkpoint):  # this decision seals a run
                     last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing_seq
             if sealed_runs > 1 or start == bounds.earliest:
                 if self._group_seq is None:
                     # With a group seq, `_require_last_decisions` detects this loss instead.
-                    missing_seq = missing_seq or seal.cut_off_seq
+                    missing_seq = missing_seq or seal.cut_off_seq  # a gap that made all later runs void
                 if missing_seq is not None:
                     raise self._decision_gap_error(f"seq {missing_seq} is missing")
                 self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
@@ -167,7 +164,6 @@ class Recovery:
         return None
 
     def _require_last_decisions(self, last: Decision | None) -> None:
-        """Raise LogError if the group's offsets refer to a later checkpoint than the last sealed one."""
         seq = 0 if last is None else last.seq
         if self._group_seq is not None and self._group_seq > seq:
             raise self._decisions_error(
@@ -252,7 +248,7 @@ class Recovery:
         table = self._table_topic.load_from_store(store, last)
         if table is not None:
             try:
-                return RecoveryResult(self._validate_and_restore(bounds, last, table).state, None)
+                return RecoveryResult(self._validate_and_restore(bounds, last, table).state, rewrite=None)
             except GapError:
                 raise  # not a fault of the store
             except LogError as error:
@@ -260,7 +256,6 @@ class Recovery:
         return self._validate_and_restore(bounds, last, self._table_topic.fill_store(store, last))
 
     def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, last: Checkpoint | None) -> RecoveryResult:
-        """Restore in memory and then fill the store. Used when `epoch-table` itself is not up to date."""
         recovered = self._validate_and_restore(bounds, last, self._table_topic.load(trust_records=self._trust_table))
         state = recovered.state
         store.clear()
@@ -276,10 +271,10 @@ class Recovery:
     def _restore_empty(self, bounds: Bounds, table: LoadedTable) -> RecoveryResult:
         """Restore a partition without sealed decisions, discarding any table rows from a torn first transaction."""
         stale = table.collect_records()
-        self._require_never_decided(bounds, table.checkpoint, bool(stale))
+        self._require_never_decided(bounds, table.checkpoint, has_records=bool(stale))
         offsets = [0] * len(INPUT_TOPICS)
         self._require_inputs(offsets)
-        rewrite = TableRewrite(dict.fromkeys(stale), None) if stale or table.checkpoint else None
+        rewrite = TableRewrite(dict.fromkeys(stale), checkpoint=None) if stale or table.checkpoint else None
         return RecoveryResult(TaskState(Partition(self._parameters), RunningChain(), offsets), rewrite)
 
     def _require_never_decided(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
@@ -306,7 +301,7 @@ class Recovery:
     def _restore_from_table(self, table: LoadedTable, last: Checkpoint, bounds: Bounds) -> RecoveryResult:
         base = table.checkpoint
         if base == last and self._trust_table:
-            return RecoveryResult(self._build_state(last, table), None)
+            return RecoveryResult(self._build_state(last, table), rewrite=None)
         if base is not None and base.seq > last.seq and self._group_seq is None and not self._has_torn_tail:
             # Legacy offsets have no group seq, so a table that is ahead is the only evidence of lost decisions.
             raise self._decisions_error(
@@ -315,7 +310,7 @@ class Recovery:
             )
         runs = None if base is None or not self._trust_table else self._find_runs_after(base, bounds)
         if base is not None and runs is not None:
-            return self._roll_forward(self._build_state(base, table), {}, runs, last)
+            return self._roll_forward(self._build_state(base, table), stale={}, runs=runs, last=last)
         if base is not None:
             log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
         # Without a valid checkpoint the table's records are of unknown age, so all are discarded.

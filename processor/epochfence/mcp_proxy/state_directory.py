@@ -128,7 +128,6 @@ class DaemonFiles:
         return listener
 
     def remove_socket(self, address: Path) -> None:
-        """Remove a socket, and its temporary directory if it has one."""
         with suppress(OSError):
             if address.is_socket():
                 address.unlink()

@@ -14,8 +14,7 @@ from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait_
 from epochfence.log.kafka.group_requests import describe_group, fetch_committed_offsets
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 
-InputPartition = tuple[str, int]
-"""(topic, partition)."""
+InputPartition = tuple[str, int]  # (topic, partition)
 
 _MAX_ATTEMPTS = 3
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
@@ -23,14 +22,9 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class InputOffsets(NamedTuple):
-    """The offsets of one input partition.
-
-    `committed` is None before the group's first commit. `stable` is the last stable offset.
-    """
-
     earliest: int
-    committed: int | None
-    stable: int
+    committed: int | None  # None before the group's first commit
+    stable: int  # the last stable offset
     high_watermark: int
 
     @property
@@ -138,7 +132,6 @@ def check_members(
 
 
 def check_deleted_inputs(inputs: Mapping[InputPartition, InputOffsets]) -> Iterator[Diagnosis]:
-    """Report input records that were deleted before they were processed."""
     for (topic, partition), offsets in sorted(inputs.items()):
         if offsets.committed is not None and offsets.earliest > offsets.committed:
             message = (

@@ -71,8 +71,6 @@ class _AlertState(NamedTuple):
 
 
 class _ReceiverQueue:
-    """The delivery and backoff state of one receiver."""
-
     def __init__(self, receiver: Receiver, state: _AlertState) -> None:
         self.receiver = receiver
         self.delivered = set(state.delivered)
@@ -93,7 +91,7 @@ class _ReceiverQueue:
     def mark_delivered(self, alert: _AlertId, subject: AlertSubject) -> None:
         if isinstance(subject, RejectionAlert):
             self.delivered.add(alert)
-        elif subject.state.is_open:
+        elif subject.state.is_open:  # an alert; the summary of a closed call is an all-clear
             self.delivered.add(alert)
             self.uncleared[alert.call_key] = alert
         else:

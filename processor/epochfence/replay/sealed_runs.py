@@ -51,8 +51,6 @@ class DecisionRun(NamedTuple):
 
 
 class MarkedDecision(NamedTuple):
-    """A logged decision, and whether it carries a valid checkpoint."""
-
     logged: LoggedDecision
     seals_run: bool
 

@@ -81,8 +81,6 @@ class SimulatedUndo(NamedTuple):
 
 
 class CallSample(NamedTuple):
-    """The pre-sampled random values of one call."""
-
     start_ms: int
     executions: tuple[SimulatedToolRun, ...]
     compensations: tuple[SimulatedUndo, ...]
@@ -178,7 +176,7 @@ class _SimulatedCall:
     effects: int = 0
     had_effect: bool = False
     had_double_effect: bool = False
-    released: bool = False
+    released: bool = False  # its compensation was dispatched
     had_ghost_write: bool = False
     tool_runs: int = 0
     compensations: int = 0
@@ -274,7 +272,7 @@ class _LastWriterPlanner:
         self._writer = LastWriter()
 
     def start(self, call: _SimulatedCall) -> None:
-        self._apply(call, ToolCall, None)
+        self._apply(call, ToolCall, outcome=None)
         self._world.run_tool(call, lambda outcome, _: self._on_result(call, outcome))
         self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call))
 
@@ -284,7 +282,7 @@ class _LastWriterPlanner:
 
     def _on_deadline(self, call: _SimulatedCall) -> None:
         if call.latency_ms is None:
-            self._apply(call, Timeout, None)
+            self._apply(call, Timeout, outcome=None)
             call.record_latency(self._clock.now_ms)
             self._compensate(call)
 
@@ -301,7 +299,7 @@ class _LastWriterPlanner:
         call.had_ghost_write |= self._writer.apply(call.call_id, EVENT_TYPES[event_class], outcome).ghost
 
     def has_effect_mismatch(self, call: _SimulatedCall) -> bool:
-        return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)
+        return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)  # HELD: recorded as a success
 
 
 class _FencedPlanner:
@@ -336,12 +334,12 @@ class _FencedPlanner:
         self._send(call, event)
 
     def _send(self, call: _SimulatedCall, event: Event) -> None:
-        """Decide the event now and deliver the decision after DECISION_LATENCY_MS."""
         topic = TOPIC_BY_EVENT_CLASS[type(event)]
-        position = Input(topic, 0, self._offset, self._clock.now_ms, "")
+        position = Input(topic, 0, self._offset, self._clock.now_ms, event_id="")
         self._offset += 1
-        decision = self._partition.decide(event, call.call_id.encode(), call.call_id, True, position)
-        self._partition.end_transaction(None)
+        key = call.call_id.encode()
+        decision = self._partition.decide(event, key, call.call_id, is_correct_partition=True, origin=position)
+        self._partition.end_transaction(now_ms=None)
         self._partition.commit()
         self._clock.schedule(DECISION_LATENCY_MS, lambda: self._on_decision(call, decision))
 
@@ -362,6 +360,7 @@ class _FencedPlanner:
             self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call, dispatch))
 
     def _send_reply(self, call: _SimulatedCall, dispatch: Dispatch, outcome: Outcome, execution_id: str) -> None:
+        # The event id (""), source ("g", "c") and time (0) are placeholders.
         epoch, incarnation = dispatch.epoch, dispatch.incarnation
         if dispatch.action is Action.CALL:
             payload = b"" if outcome is Outcome.SUCCESS else None
@@ -378,7 +377,7 @@ class _FencedPlanner:
         """Return whether the committed outcome disagrees with the real effects without the call being flagged."""
         record = self._partition.calls[call.call_id]
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
-            return False
+            return False  # `unsettled`: a late effect is known and not yet undone
         return call.effects != (record.committed_outcome is Outcome.SUCCESS)
 
 
@@ -393,7 +392,6 @@ VARIANTS = (
 
 
 def compare_policies(seed: int, calls: int, profile: WorkloadProfile | None = None) -> list[PolicyMetrics]:
-    """Run every policy on the same calls."""
     profile = profile or WorkloadProfile()
     samples = generate_workload(seed, calls, profile)
     return [measure(samples, profile, approach, honours_key) for approach, honours_key in VARIANTS]
@@ -402,7 +400,6 @@ def compare_policies(seed: int, calls: int, profile: WorkloadProfile | None = No
 def measure(
     samples: Sequence[CallSample], profile: WorkloadProfile, approach: Approach, tool_honours_key: bool
 ) -> PolicyMetrics:
-    """Run one policy on the calls until no action is left."""
     clock = _Clock()
     world = _SimulatedWorld(clock)
     planner: _LastWriterPlanner | _FencedPlanner

@@ -47,8 +47,6 @@ PROMISE_DESCRIPTIONS = {
 
 @dataclass(frozen=True, slots=True)
 class ExplorationSettings:
-    """The settings of an exploration: the call, the participants, and the limits."""
-
     policy: Policy = Policy.COMPENSATE
     orphans: Orphans = Orphans.REPORT
     idempotent: bool = False
@@ -111,7 +109,7 @@ class PendingCompensation(NamedTuple):
     """The compensator's state for one COMPENSATE dispatch."""
 
     epoch: int
-    key: int
+    key: int  # its idempotency key
     delivery_count: int
 
 
@@ -152,7 +150,7 @@ class ParticipantStep(NamedTuple):
 
 
 def initial_world(settings: ExplorationSettings) -> WorldState:
-    return WorldState(0, 0, (), (), (), settings.duplicates, settings.hostile)
+    return WorldState(0, 0, (), (), (), settings.duplicates, settings.hostile)  # nothing has happened yet
 
 
 def iter_moves(world: WorldState, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
@@ -288,7 +286,7 @@ def _iter_compensator_moves(
     yield reply(f"undoes under key {key} in epoch {epoch}: OK", done, Outcome.OK, execution_id)
     yield reply(f"fails in epoch {epoch}: FAILED", before, Outcome.FAILED, f"f{epoch}")
     yield reply(f"undoes in epoch {epoch} and forgets: UNKNOWN", undone, Outcome.UNKNOWN, f"u{epoch}")
-    yield ParticipantStep("compensator", f"undoes in epoch {epoch} and dies", undone, ())
+    yield ParticipantStep("compensator", f"undoes in epoch {epoch} and dies", undone, replies=())
     if settings.broken is Promise.OK_HONEST:
         falsely_done = before._replace(completed_undo_keys=done.completed_undo_keys)
         yield reply(f"does nothing in epoch {epoch}: OK", falsely_done, Outcome.OK, execution_id)

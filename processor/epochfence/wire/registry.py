@@ -79,10 +79,7 @@ class Registry:
         return avro_text
 
     def register(self, subject: str, text: str) -> int:
-        """Return the schema's id under `subject`, registering it if necessary.
-
-        Raises UsageError if the registry rejects it, and ClusterError if the registry is unavailable.
-        """
+        """Return the schema's id, registering it if new. Raises UsageError if rejected, ClusterError in an outage."""
         from confluent_kafka.schema_registry import Schema, SchemaRegistryError
 
         schema = Schema(text, "AVRO")

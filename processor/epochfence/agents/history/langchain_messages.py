@@ -30,12 +30,12 @@ NO_FENCED_CALL = "epochfence_no_fenced_call"
 REPLAY_KEY = "epochfence_restored"
 """Metadata key on a replay message. Its value maps each tool_call_id to a dict:
 
-"note" (the notice text), "in_place", "success" (the call_id, if it succeeded) and "closed" (`MissedCall.is_closed`).
+"note" (the notice text), "in_place", "success" (the call_id, if it succeeded) and "closed" (the history has the call
+elsewhere, with a result such as "Stopped").
 """
 
 
 def get_messages(state: Any) -> Sequence[Any]:
-    """Return the messages of a graph state, which may be a list, a dict or an object."""
     if isinstance(state, list):
         return state
     if isinstance(state, Mapping):
@@ -109,7 +109,7 @@ def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
         elif _is_restored_result(message):
             result = _mark_fenced(message)
             in_place = replay_metadata[message.tool_call_id]["in_place"]
-            kind = restored_ids.classify_restored_id(message.tool_call_id)
+            kind = restored_ids.classify_restored_id(message.tool_call_id)  # the id says if it is from an earlier turn
             wrapped.append(_wrap_message(result) if in_place else Message(kind, result))
     return wrapped
 
@@ -159,6 +159,7 @@ def _mark_fenced(result: ToolMessage) -> ToolMessage:
 
 
 def unwrap_message(message: WrappedMessage) -> Any:
+    """Return the LangChain message (`item`), with any notice for the model (`note`) appended to its content."""
     if not message.note or message.kind is MessageKind.NOTE:
         return message.item
     content = message.item.content

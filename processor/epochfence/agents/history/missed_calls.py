@@ -66,7 +66,7 @@ class PendingUpdate:
     - `mark`: the tag that ends both texts, such as "(call 1a2b3c4d)".
     - `note`: the text with string arguments redacted.
     - `for_a_tool`: the unredacted text, allowed only in a tool result.
-    - `answered`: set if a pending call has succeeded. Restoring this call makes the notice unnecessary.
+    - `answered`: a pending call that has now succeeded. Adding it to the history makes the notice unnecessary.
     """
 
     call_id: str

@@ -1,4 +1,4 @@
-"""Track which results of calls in `fence.step` have reached the application.
+"""Track which results have reached an application that calls its tools itself, inside `with fence.step(...)`.
 
 `fence.missed` uses this to decide which calls to report as lost. A returned result exists only in memory, where a crash
 can still lose it. So it counts as delivered only:
@@ -39,7 +39,7 @@ class StepOutcomes:
     async def wait(self, runtime: Calls, started: Started) -> Ended:
         """Wait for a call, and track whether its caller receives a success or stops waiting."""
         request = started.call.request
-        if request.conversation is None or not RequestView(request.note).is_step_call:
+        if request.conversation is None or not RequestView(request.note).is_step_call:  # `note` is its metadata
             return await self._wait_for_model_call(runtime, started)
         step = request.identity.step
         self._waiters_by_step[step] += 1
@@ -57,7 +57,7 @@ class StepOutcomes:
         return call_result
 
     async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
-        path = RequestView(started.call.request.note).path
+        path = RequestView(started.call.request.note).path  # the enclosing model tool calls, outermost first
         if not path:
             return await runtime.wait(started)
         root_site_id = path[0].site_id
@@ -80,9 +80,10 @@ class StepOutcomes:
             return None
         if is_known is not None and not is_known(*entry.step_tool_call):
             return True
+        # `is_awaited`: the caller got no final outcome, so a later turn reports it anyway.
         if step is None or entry.is_awaited or (conversation, entry.call_id) in self._returned:
             return False
-        return is_known is None or step in self._cancelled_steps
+        return is_known is None or step in self._cancelled_steps  # a cancelled caller never got the real result
 
     def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
         """Stop tracking calls that a bookmark returned to the application now covers."""

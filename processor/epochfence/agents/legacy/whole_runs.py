@@ -58,7 +58,8 @@ class FrameworkExecution:
         self._call = call
         self._interrupt_types = interrupt_types
         self._running: RunningCall | None = None
-        self._in_doubt = self._is_closed = False
+        self._in_doubt = False  # the function raised an error that does not rule out an effect
+        self._is_closed = False
         self._invocations: list[futures.Future[None]] = []
         """One future per invocation of the function, resolved when it exits."""
         self._start_lock = Lock()
@@ -104,7 +105,7 @@ class FrameworkExecution:
     def expect_rejection(self) -> Iterator[None]:
         """Let the framework reject arguments that yield no key, so the model gets its usual validation message."""
         try:
-            with self._framework_scope(None):
+            with self._framework_scope(running=None):
                 yield
         except Exception as error:
             if isinstance(error, (EpochfenceError, *self._interrupt_types)):
@@ -166,14 +167,13 @@ class FrameworkExecution:
             raise asyncio.CancelledError
 
     def record_return(self, returned: Any) -> Any:
-        """Record the function's return value unless it is an interrupt, and pass it through."""
         if not isinstance(returned, self._interrupt_types):
             self.returned = returned
         return returned
 
     def _build_payload(self, response: Any) -> dict[str, Any]:
         """Build the payload to log from the framework's response, or raise if the call did not succeed."""
-        if isinstance(response, ErrorAnswer):
+        if isinstance(response, ErrorAnswer):  # the framework returned a failure instead of raising it
             if self.returned is not UNSET:
                 self.error = AnsweredWithError(str(response.answer))
                 raise self.error
@@ -185,7 +185,7 @@ class FrameworkExecution:
                 what_to_do="give the agent the same function as Fence.open",
             )
         if self.returned is not UNSET:
-            stored, _ = serialize_result(self.tool.forms["return"], self.returned)
+            stored, _ = serialize_result(self.tool.forms["return"], self.returned)  # `forms` holds the codecs
             payload = stored | ({} if response is self.returned else {"answer": response})
             if self.tool.refused is not None and self.tool.refused(self.returned):
                 raise NoEffect(payload)
@@ -216,6 +216,7 @@ class FrameworkExecution:
             return payload["answer"]
         if "returned" in payload:
             return decode_bytes(payload["returned"], payload.get("shape"))
+        # Without a `run`, another request opened the call, and only the stored error is available.
         cause = deserialize_error(payload, self.tool.no_effect) if call_result.run is None else self.error
         if "asks" in payload and cause is not None:
             raise cause
@@ -272,12 +273,12 @@ class LegacyRunMixin(ABC):
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
         with _unwrap_declared_errors(tool):
-            return await self._run_execution(tool, arguments, execute, ())
+            return await self._run_execution(tool, arguments, execute, asks=())
 
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Blocking version of `call`."""
         with _unwrap_declared_errors(tool):
-            return self._run_execution_blocking(tool, arguments, execute, ())
+            return self._run_execution_blocking(tool, arguments, execute, asks=())
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
@@ -299,7 +300,7 @@ class LegacyRunMixin(ABC):
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, None, asks).expect_rejection():
+            with FrameworkExecution(tool, call=None, interrupt_types=asks).expect_rejection():
                 response = execute()
                 return unwrap_result(await response if inspect.isawaitable(response) else response)
         execution = FrameworkExecution(tool, call, asks)
@@ -311,7 +312,7 @@ class LegacyRunMixin(ABC):
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, None, asks).expect_rejection():
+            with FrameworkExecution(tool, call=None, interrupt_types=asks).expect_rejection():
                 return unwrap_result(execute())
         execution = FrameworkExecution(tool, call, asks)
         return execution.get_response(call.run_blocking(execution.build_body(execute)))

@@ -53,7 +53,6 @@ def get_attributes(instance: object) -> dict[str, Any]:
 
 
 def collect_secret_fragments(clients: Iterable[Any]) -> frozenset[str]:
-    """Return the substrings to mask for every possible secret in these clients."""
     secrets = (text for client in clients for text in _iter_possible_secrets(client))
     texts = {text[:_MAX_TEXT_LENGTH] for text in secrets if len(text) >= _MIN_SECRET_LENGTH}
     return frozenset(

@@ -131,7 +131,7 @@ def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_Row
     for moment_row in build_moment_rows(timeline):
         moment = moment_row.moment
         y = top + 26
-        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
+        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"  # event and fence token
         style = "rejected" if moment_row.is_rejected else "said"
         arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
@@ -181,7 +181,7 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
     for row in rows:
         decision = row.content.moment.decision
         middle_y = row.top + _ROW_HEIGHT // 2
-        if decision.status is None:
+        if decision.status is None:  # the decision carries no state of the call
             name = ""
             style = "none"
         else:

@@ -22,7 +22,7 @@ _RECORD_FIELDS = tuple(field.name for field in fields(CallRecord))
 _CHECKPOINT_FIELDS = tuple(field.name for field in fields(Checkpoint))
 
 MismatchCallback = Callable[[str | None, str, str | None, object, object], None]
-"""Called with (call_id, detail, field, value in the table, replayed value)."""
+"""Called with (call_id, detail, field, value in the table, replayed value). None where one does not apply."""
 
 
 def is_table_truncated(history: PartitionHistory, topic: str, end_offset: int, table_seq: int, last_seq: int) -> bool:
@@ -44,7 +44,7 @@ class TableChecker:
         self._report = report
         self._decoder = OutputDecoder(log.lookup)
         self.exists = log.partitions[partition].has_table
-        self._min_seq = log.partitions[partition].table_seq
+        self._min_seq = log.partitions[partition].table_seq  # the seq that the table must have. None for a live log
         self._history = log.partition(partition)
         self._topic = log.facts.table_topic
         bounds = self._history.bounds(self._topic)
@@ -101,7 +101,7 @@ class TableChecker:
             if should_skip(call_id):
                 continue
             is_compared = self._compare_record(call_id, value, replayed_calls.get(call_id), base_seq)
-            if is_compared and not is_ledger_row(key):
+            if is_compared and not is_ledger_row(key):  # the table also stores ledgers, which are not calls
                 compared_count += 1
         for call_id in replayed_calls:
             if call_id.encode() not in self._value_by_key and not should_skip(call_id):
@@ -110,7 +110,7 @@ class TableChecker:
         return compared_count
 
     def _compare_record(self, call_id: str, value: bytes, replayed: CallRecord | None, base_seq: int) -> bool:
-        """Compare one record. Returns whether that was possible."""
+        """Report any difference. Return False if the record is skipped."""
         try:
             record = self._decoder.decode_record(value)
         except DecodeError as error:

@@ -64,13 +64,13 @@ class Delivery:
     lasting: str | None
     """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
     timeout_ms: int = 0
-    has_write_after: bool = False
+    has_write_after: bool = False  # the account has made a different call since, so a repeat is no retry
     refused_for: list[str] = field(default_factory=list)
     """The environments whose repeat of this call has already been rejected once."""
     status: EffectStatus = EffectStatus.RUNNING
-    arguments: bytes | None = None
+    arguments: bytes | None = None  # None until the call has been read from the log
     payload: bytes | None = None
-    client: Callable[[], RemoteClient | None] = lambda: None
+    client: Callable[[], RemoteClient | None] = lambda: None  # a weak reference
     was_reported_here: bool = False
     """This replica reported the call to a client, so it must also deliver any correction."""
     entry_number: int = 0
@@ -134,7 +134,7 @@ class DeliveryTracker:
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
         self.record_client_write(delivery.environment, delivery.digest)
-        delivery.entry_number = 0 if head is None else head.count
+        delivery.entry_number = 0 if head is None else head.count  # no head: the log does not support ledgers
         # Rewrite pending calls before they fall out of the read window.
         for pending in list(self.pending.values()):
             if pending.entry_number < self._read_position - _READ_WINDOW // 2:
@@ -196,12 +196,12 @@ class DeliveryTracker:
 
     async def _read_new_records(self, head: LedgerHead) -> list[LedgerRecord[ConversationEntry]]:
         """Read the unread records within the read window and the retention period, oldest first."""
-        if head.incarnation != self._incarnation:
+        if head.incarnation != self._incarnation:  # a new or recreated ledger
             self._incarnation = head.incarnation
             self._read_position = 0
         first_number = max(self._read_position, head.count - _READ_WINDOW) + 1
         records: list[LedgerRecord[ConversationEntry]] = []
-        if first_number > head.count - head.accepted:
+        if first_number > head.count - head.accepted:  # `accepted` is 1 if `head` is the response to our append
             return records  # at most this replica's own entry is new
         with suppress(LogError):  # older entries may be deleted
             async for record in self._ledger.iter_newest_first(head):
@@ -249,10 +249,7 @@ class DeliveryTracker:
                 del self._latest_by_environment[evicted.environment]
 
     async def find_running_duplicate(self, delivery: Delivery) -> Delivery | None:
-        """Find an earlier identical call that is still running on another replica.
-
-        If that replica has died, its call is marked as pending instead.
-        """
+        """Find an earlier identical call running on another replica. If that has died, mark it as pending instead."""
         duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
             if other.entry_number > delivery.entry_number or other.lasting != delivery.lasting:
@@ -279,7 +276,6 @@ class DeliveryTracker:
     # ---- reading a call ---------------------------------------------------------------------------------------------
 
     async def read_outcome(self, delivery: Delivery) -> None:
-        """Update a delivery from the state of its call."""
         await self._apply_state(delivery, await self._call_log.fetch_state(delivery.call_id))
 
     def watch(self, delivery: Delivery) -> None:
@@ -296,12 +292,12 @@ class DeliveryTracker:
             async with aclosing(self._call_log.watch_states(delivery.call_id, until_s)) as states:
                 async for state in states:
                     await self._apply_state(delivery, state)
-                    if is_settled(state):
+                    if is_settled(state):  # neither the tool nor an undo has work left
                         return
 
     async def _apply_state(self, delivery: Delivery, state: CallState | None) -> float:
         """Update the delivery from its call's state. Return the seconds until a running call's next check, or 0."""
-        if state is None or isinstance(state, Cancelled):
+        if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
             delivery.arguments = delivery.arguments or b""
             # A pending call is known to have been opened, so its record must have expired.
             if delivery.status is EffectStatus.RUNNING:
@@ -313,15 +309,17 @@ class DeliveryTracker:
         if undo is not None:
             status = EffectStatus.FAILED if has_no_effect(undo) else EffectStatus.UNKNOWN
             delivery.set_outcome(status, b"it was rolled back")
-        elif isinstance(state, Committed):
+        elif isinstance(state, Committed):  # the tool succeeded
             self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)
         elif has_no_effect(state):
             self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
         elif delivery.status is EffectStatus.RUNNING:
             initial = initial_attempts(tool_call.occurred_at_ms, delivery.timeout_ms)
             attempts, _ = await AttemptLedger(self._call_log, to_call_ref(state), initial).read()
+            # A result can come while a replica holds the attempt's lease, or a sent request can still take effect.
             result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
             remaining_ms = result_due_ms - self._call_log.now_ms()
+            # The call is open or has timed out, and is still being retried (None) or has a late result (KEPT).
             may_succeed = isinstance(state, Permit | Compensating) and attempts.outcome in (None, AttemptOutcome.KEPT)
             if may_succeed and remaining_ms > 0:
                 return remaining_ms / 1000

@@ -5,15 +5,15 @@ immediately and reports OK, so a request that lands later is never undone. A rep
 same problem. The replica that made the call repairs this:
 
 1. It sees an OK before the final undo was due, for a call whose tool ended without a result.
-2. It registers the call for duplicate tracking, as it does for a tool that may still return.
+2. It indexes the call by its *target* (what its undo affects), so that duplicates of the call wait for it.
 3. After the settle time it reports an unknown outcome again, which makes the processor dispatch another undo.
 
 Two other problems cannot be repaired, so every replica that detects one logs an error:
 
 - Version 0.2.0 replays the result of a call that was rolled back. It reads only the call's own record, which a rollback
   does not change.
-- A legacy replica undoes an `in_doubt="finish"` call. Version 0.2.0 ignores the `undo_barrier`, and 0.3.0 may start
-  before it is written.
+- A legacy replica undoes an `in_doubt="finish"` call. Version 0.2.0 ignores the *undo barrier*, a log entry that
+  forbids this, and 0.3.0 may start before it is written.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ class LegacyReplicaMonitor:
             self._record_undo_call(committed)
         elif decision.event is EventType.TOOL_CALL and decision.committed_outcome is Outcome.SUCCESS:
             return self._check_repeated_call(committed)
-        elif decision.event is EventType.COMPENSATION and _is_final_undo_ok(decision):
+        elif decision.event is EventType.COMPENSATION and _is_closed_by_undo(decision):
             return self._check_undo(committed)
         return None
 
@@ -73,11 +73,11 @@ class LegacyReplicaMonitor:
         call = self._open_calls.calls.get(committed.decision.call_id)
         if call is None:
             return None
-        run = self._open_calls.runs.get(call.call_id)
+        run = self._open_calls.runs.get(call.call_id)  # the tool's execution, if it was in this process
         if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, committed.timestamp_ms):
-            return self._reopen(call, run)
+            return self._reopen(call, run)  # IN_DOUBT: the tool ended without a result
         if call.is_finishing and not call.is_cancelled and self._is_recent(committed):
-            return self._report_legacy_undo(call)
+            return self._report_legacy_undo(call)  # an `in_doubt="finish"` call whose effect is still wanted
         return None
 
     def _is_recent(self, committed: CommittedDecision) -> bool:
@@ -94,12 +94,12 @@ class LegacyReplicaMonitor:
             target = compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
             self._open_calls.add_target(call.call_id, target)
         call_log = self._call_log
-        await asyncio.sleep((_settled_ms(call) - call_log.now_ms()) / 1000)
+        await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
         now_ms = call_log.connection.now_ms()
         event = Result(
             new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
         )
-        await retry(lambda: call_log.connection.append(event))
+        await retry(lambda: call_log.connection.append(event))  # a late result for epoch 1, in which the tool ran
 
     def _record_undo_call(self, committed: CommittedDecision) -> None:
         call_id = committed.decision.call_id
@@ -112,8 +112,8 @@ class LegacyReplicaMonitor:
         rolled_back_ms = self._fenced_ms_by_undo_id.get(to_undo_id(decision.call_id))
         if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
             return None
-        kind = parse_call_kind(decision.call_id)
-        # Version 0.2.0 accepts the result of a conflicting call only if the call has a key.
+        kind = parse_call_kind(decision.call_id)  # what the id is derived from: a business key, or a model's step
+        # Without a key, 0.2.0 accepts the stored result only for an identical request (DUPLICATE).
         if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
             return self._report_stale_result(decision)
         return None
@@ -144,27 +144,27 @@ class LegacyReplicaMonitor:
                 )
 
 
-def _is_final_undo_ok(decision: Decision) -> bool:
+def _is_closed_by_undo(decision: Decision) -> bool:
     if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE) or decision.unsettled:
-        return False
-    return parse_resolution(decision).closed_by is Closer.UNDO
+        return False  # the event was not accepted, or a late effect still needs undoing
+    return parse_resolution(decision).closed_by is Closer.UNDO  # not by an operator or the fence itself
 
 
 def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
-    return _must_settle(call) and closed_ms + _CLOCK_SKEW_MS < _settled_ms(call)
+    return _must_wait_for_final_undo(call) and closed_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
 
 
-def _must_settle(call: UnfinishedCall) -> bool:
-    """Whether `_settled_ms` is the earliest time at which this version would close the call."""
+def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
+    """Whether `_final_undo_due_ms` is the earliest time at which this version would close the call."""
     dispatch = None if call.undo_decision is None else call.undo_decision.decision.dispatch
-    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
+    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:  # `evidence`: a late result
         return False
     if get_block_kind(call.call_id, call.tool.name) is not None:
         return False  # a transaction sends no request of its own
     return call.tool.undo is not None and call.tool.in_doubt != "finish"
 
 
-def _settled_ms(call: UnfinishedCall) -> int:
-    timeout_ms, longest_ms = call.timeouts_ms
+def _final_undo_due_ms(call: UnfinishedCall) -> int:
+    timeout_ms, longest_ms = call.timeouts_ms  # heartbeats can extend the timeout up to `longest_ms`
     deadline_ms = min((call.opened_at_ms or 0) + longest_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -8,7 +8,7 @@ Example: `reserve` claims a seat. Later, `checkout` claims the same seat and reu
 `reserve` waits for that of `checkout`, which therefore must not wait for it in turn.
 
 So **a call that holds resources, or is nested in one that does, waits indefinitely only for younger calls.** The other
-undos are still stored, newest first, and `Resources` orders them per resource. Any other call can wait for all its
+undos are still requested, newest first, and run in order on each resource. Any other call can wait for all its
 steps, because nothing waits for it to free a resource.
 """
 
@@ -24,15 +24,11 @@ WAIT_FOR_OLDER_S = 5.0
 
 
 class RollbackParent(NamedTuple):
-    """The call whose nested calls are being rolled back.
-
-    `lineage` is the id of its nested-call ledger. `is_resumed` means that it inherited that ledger from a run that
-    paused for user input.
-    """
+    """The call whose nested calls are being rolled back. Each of them is an `UndoStep`."""
 
     ref: CallRef
-    lineage: str
-    is_resumed: bool
+    lineage: str  # the id of the list of its nested calls, whose steps have it as `parent_lineage`
+    is_resumed: bool  # it inherited that list from a run that paused for user input
 
 
 def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep]) -> list[LoadedCall]:
@@ -40,12 +36,12 @@ def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep])
     by_lineage = _index_by_lineage(steps)
     older = []
     for step in steps:
-        if step.loaded is None or step.blocker is not None:
+        if step.loaded is None or step.blocker is not None:  # the call has expired, or cannot be undone
             continue
         path = _path_to_root(step, by_lineage)
         is_descendant = path[-1].parent_lineage == parent.lineage
         has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
-        if not is_descendant or (has_resumed_ancestor and CLAIMS_LABEL in step.loaded.call.labels):
+        if not is_descendant or (has_resumed_ancestor and CLAIMS_LABEL in step.loaded.call.labels):  # it has resources
             older.append(step.loaded)
     return older
 
@@ -67,7 +63,7 @@ def compute_wait_limits_s(
         # A call that claimed a resource underneath the parent's own claim is younger after all.
         if claims is None or any(parent.ref in position.ancestors for position in claims.values()):
             continue
-        is_blocked = any(name in held_resources for name in claims)
+        is_blocked = any(name in held_resources for name in claims)  # so its undo waits for the parent's
         limit_s = 0 if is_blocked else WAIT_FOR_OLDER_S
         for path_step in _path_to_root(step, by_lineage):
             call_id = path_step.listed.call_id
@@ -80,7 +76,7 @@ def _index_by_lineage(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
 
 
 def _is_resumed(step: UndoStep) -> bool:
-    return step.loaded is not None and LINEAGE_LABEL in step.loaded.call.labels
+    return step.loaded is not None and LINEAGE_LABEL in step.loaded.call.labels  # the label names an inherited lineage
 
 
 def _path_to_root(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:

@@ -54,7 +54,7 @@ class UndoInputs:
     other_attempts_land_ms: int = 0
     """Requests from the call's other attempts may land until this time."""
     has_result: bool = False
-    settles_after_result: bool = False
+    settles_after_result: bool = False  # `settle` was set explicitly (rule 2)
     had_no_effect: bool = False
     is_effect_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
@@ -130,7 +130,7 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
 
 
 class LeaseState(Enum):
-    """Whether a process may run a stage now."""
+    """Whether a process may run a stage now. It takes a lease in the log first, so that replicas do not all run it."""
 
     DONE = auto()
     """A process has run this stage, or a later one."""

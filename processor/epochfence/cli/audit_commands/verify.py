@@ -66,7 +66,7 @@ def verify(
             proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
             reduce_gc_frequency()
-            proof = prove(log, partitions, at_rest=False, progress=progress)
+            proof = prove(log, partitions, at_rest=False, progress=progress)  # processors may be running
     if proof.contradiction is None:
         warn_of_stray_records(log)
         warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))

@@ -41,7 +41,7 @@ class ConnectionClosedError(EpochfenceError):
 
 
 class Acknowledged(NamedTuple):
-    """The position of a written event, with the id that the caller passed to the sender's `send`."""
+    """Like `Appended`, for `epochfence send`. `request_id` is the id that the caller gave the event."""
 
     request_id: int
     topic: str
@@ -61,10 +61,7 @@ class Watch(AbstractContextManager["Watch"], Protocol):
     """A subscription to the committed decisions of one call. Use it as a context manager."""
 
     async def next(self) -> CommittedDecision:
-        """Wait for the next decision about the call.
-
-        Raises ClusterError or LogError if no more decisions can come.
-        """
+        """Wait for the next decision about the call. Raises ClusterError or LogError if no more can come."""
 
 
 class OwnerLoop:
@@ -91,10 +88,7 @@ class OwnerLoop:
             raise MisplacedError("a gateway or compensator must run in the event loop that opened its connection")
 
     async def run(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
-        """Run a coroutine on the connection's event loop, from any event loop in the process.
-
-        Raises ConnectionClosedError if the connection's loop has stopped.
-        """
+        """Run a coroutine on this loop, from any in the process. Raises ConnectionClosedError if it has stopped."""
         if asyncio.get_running_loop() is self.loop:
             return await coroutine
         if not self.loop.is_running():
@@ -180,10 +174,7 @@ async def check_acls(connection: Connection, role: "Role") -> None:
 
 
 async def require_write_access(connection: Connection, event_type: type[Event]) -> None:
-    """Raise AccessError unless the connection may write this event type.
-
-    Call this before starting work whose result must be written as such an event.
-    """
+    """Raise AccessError unless this event type may be written. Call it before the work that produces the event."""
     require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
     if require is not None:
         await require(event_type)

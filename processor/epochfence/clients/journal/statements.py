@@ -118,7 +118,6 @@ class SqlStartJournal:
         self._in_doubt_before_ms = store.in_doubt_before_ms
 
     def _take_over(self, execute: Execute) -> int:
-        """Increment the owner's generation and return it."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, 0) ON CONFLICT DO NOTHING",
@@ -171,7 +170,7 @@ class SqlStartJournal:
 
         entries = self._run_as_owner(record)
         for start, entry in zip(starts, entries, strict=True):
-            if entry is None or entry.start is start:
+            if entry is None or entry.start is start:  # recorded just now
                 self._unsettled[_start_key(start)] = start, None
         return entries
 
@@ -184,8 +183,8 @@ class SqlStartJournal:
                 if is_retry and entry.owner == self._owner and entry.start.execution_id == start.execution_id:
                     return None  # the previous attempt committed, but its acknowledgement was lost
                 return entry
-        if (start.released_at_ms or 0) < self._in_doubt_before_ms:
-            return Entry(start, self._owner, None)
+        if (start.released_at_ms or 0) < self._in_doubt_before_ms:  # dispatched before a failover
+            return Entry(start, self._owner, None)  # no result. `begin` recognizes this case by `entry.start is start`
         return None
 
     def _insert(self, execute: Execute, start: Start) -> bool:
@@ -270,10 +269,7 @@ class SqlStartJournal:
         return self._run_as_owner(lambda execute: execute(statement, params).rowcount)
 
     def _run_as_owner(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction that locks the owner's row.
-
-        Raises FencedError if another process has taken over the name.
-        """
+        """Run `work` in a transaction that locks the owner's row. Raises FencedError after a takeover."""
         losses = self._handled_losses
 
         def locked_work(execute: Execute) -> Value:

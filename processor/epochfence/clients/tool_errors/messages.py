@@ -23,8 +23,8 @@ _ADVICE_ATTR = "__advice_for_the_log__"
 def withhold_message(error: BaseException, *, only_clients: bool = False) -> None:
     """Keep this error's message out of the log, along with those of errors chained to it.
 
-    `only_clients` means that the only unlogged arguments are client objects, so the fields of a declared error may
-    still be stored.
+    `only_clients` means that the only unlogged arguments are objects such as SDK clients, so the fields of an error
+    listed in the tool's `no_effect` may still be stored.
     """
     vars(error)[_WITHHELD_ATTR] = True
     if not only_clients:

@@ -80,7 +80,7 @@ def run_in_foreground(
         log.info("ready", path=str(path), process=os.getpid(), hot_path=get_hot_path_mode())
         announce(f"ready slot={settings.slot}-0 partitions={','.join(map(str, partitions))}")
 
-    run_file_processor(path, lock, ProcessorOptions.from_settings(settings), on_ready, should_stop, None)
+    run_file_processor(path, lock, ProcessorOptions.from_settings(settings), on_ready, should_stop, idle_timeout_s=None)
 
 
 def wait_for_lock(path: Path, should_stop: Callable[[], bool]) -> ProcessorLock | None:

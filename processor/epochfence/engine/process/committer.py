@@ -30,7 +30,7 @@ from epochfence.system.clock import wall_clock_ms
 
 
 class Committer:
-    """If a method raises TransactionAbortedError, the caller must roll back the tasks."""
+    """If a method raises TransactionAbortedError, as halting a partition does, the caller must roll back the tasks."""
 
     def __init__(
         self,
@@ -108,6 +108,7 @@ class Committer:
     def commit(self, *, all_tables: bool = False) -> None:
         """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
         # A halted partition still flushes its table, because the inputs needed for a replay may be deleted later.
+        # `unflushable` ones failed at that too. `unverified` ones await a check against the log after an abort.
         excluded = self._halted.unflushable | self._partitions.unverified
         tasks = {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
         if all_tables:

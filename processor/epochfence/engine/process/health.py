@@ -102,7 +102,6 @@ class WorkerHealth:
         self._abort_streak = _AbortStreak(now_s() if streak is None else streak.first_s, now_s(), reason)
 
     def on_throttle(self, client: str, seconds: float) -> None:
-        """Record a broker throttle, and warn if the client was not already throttled."""
         if client not in self.throttled_clients:
             advice = f"decisions come later. Ask for a higher {client}_byte_rate"
             log.warning(f"a quota of the cluster throttles the {client}: {advice}", throttle_ms=round(seconds * 1000))

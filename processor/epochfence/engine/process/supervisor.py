@@ -55,10 +55,9 @@ class WorkerStatus(Enum):
 
 
 def report_to_parent(status: WorkerStatus) -> None:
-    """Write the status to standard input, which is a socket to the supervisor."""
     # The parent may have just exited.
     with suppress(OSError):
-        os.write(0, status.value)
+        os.write(0, status.value)  # standard input, the socket to the parent
 
 
 class StopFlag:
@@ -108,7 +107,6 @@ class _WorkerProcess:
         self._status = WorkerStatus.ACTIVE
 
     def read_status(self) -> WorkerStatus:
-        """Read the worker's new reports, and return the last one."""
         # Raised if there is no new report, or the worker has exited.
         with suppress(OSError):
             data = self._socket.recv(4_096) if self._socket is not None else b""
@@ -116,10 +114,7 @@ class _WorkerProcess:
         return self._status
 
     def poll(self, now: float, fatal_codes: Container[int] = ()) -> int | None:
-        """Start the worker if it is due. If it has just exited, return its exit code.
-
-        A restart is scheduled unless the code is in `fatal_codes`.
-        """
+        """Start the worker if due. If it has just exited, return its code, and schedule a restart unless fatal."""
         if self.process is None:
             if now >= self._next_start_at:
                 self._start(now)
@@ -157,7 +152,6 @@ class _WorkerProcess:
         self._started_at, self._status = now, WorkerStatus.ACTIVE
 
     def _schedule_restart(self, now: float, initial_s: float, max_s: float) -> float:
-        """Schedule the next start with exponential backoff, and return the delay in seconds."""
         delay_s = backoff_delay(self._failures, initial_s, max_s)
         self._failures += 1
         self._next_start_at = now + delay_s
@@ -165,10 +159,7 @@ class _WorkerProcess:
 
 
 def supervise(slots: list[str], build_command: Callable[[str], list[str]], should_stop: StopFlag) -> int:
-    """Keep a process running for each slot. Return 0 after a signal, or a worker's fatal exit code.
-
-    Raises LogError if every partition is halted.
-    """
+    """Return 0 after a signal, or a worker's fatal exit code. Raises LogError if every partition is halted."""
     children = [_WorkerProcess(slot, build_command(slot)) for slot in slots]
     fatal_codes = {UsageError.exit_code, LogError.exit_code} | ({FencedError.exit_code} if len(slots) == 1 else set())
     try:

@@ -29,8 +29,7 @@ from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.schemas import INPUT_TOPICS
 
 PACKED_TOPICS = (*INPUT_TOPICS, "decisions")
-PACKS_FORMAT = 2
-"""The first format with packs."""
+PACKS_FORMAT = 2  # the first format with packs
 PACK_BYTES = 128 << 10
 """The minimum total size of the decisions in a batch."""
 MAX_OFFSET = 1 << 62
@@ -103,7 +102,6 @@ class RecordStore:
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     def end_offset(self, topic: str, partition: int) -> int:
-        """Return the offset after the newest record."""
         with self.read_transaction():
             sql = f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{partition}"'
             (loose_end,) = self._db.execute(sql).fetchone()
@@ -333,7 +331,7 @@ class RecordStore:
             self._write_pack("decisions", partition, batch_id, decisions, backrefs)
         for topic, rows in zip(INPUT_TOPICS, events_by_topic, strict=True):
             if rows:
-                self._write_pack(topic, partition, batch_id, rows, {})
+                self._write_pack(topic, partition, batch_id, rows, backrefs={})
 
     def _write_pack(
         self, topic: str, partition: int, batch_id: int, rows: list[Row], backrefs: dict[int, BackReference]

@@ -64,7 +64,7 @@ def pin_partition_count(
         _produce_records(producer_config, topic, dict([build_pin_record(decisions, count)]))
 
 
-def _produce_records(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
+def _produce_records(producer_config: Mapping[str, Any], topic: str, records: Mapping[str, str]) -> None:
     producer = open_client(Producer, dict(producer_config))
     errors: list[KafkaError] = []
 
@@ -72,11 +72,11 @@ def _produce_records(producer_config: Mapping[str, Any], topic: str, schemas: Ma
         if error is not None:
             errors.append(error)
 
-    for key, text in schemas.items():
+    for key, text in records.items():
         # Readers use only partition 0, even if the topic has more.
         producer.produce(topic, key=key, value=text, partition=0, on_delivery=on_delivery)
     unacknowledged = producer.flush(RESPONSE_TIMEOUT_S)
     if errors:
         raise translate_kafka_error(f"write the schemas to {topic}", errors[0], f"WRITE on the topic {topic}")
     if unacknowledged:
-        raise no_response_error(f"write the schemas to {topic}", f"{unacknowledged} of {len(schemas)} not acknowledged")
+        raise no_response_error(f"write the schemas to {topic}", f"{unacknowledged} of {len(records)} not acknowledged")

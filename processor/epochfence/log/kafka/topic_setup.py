@@ -210,7 +210,6 @@ def check_topics(
     replication: int | None = None,
     requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
 ) -> list[TopicDifference]:
-    """Like `compare_topics`, but return only the differences."""
     comparison = compare_topics(
         admin, reader_config, prefix, partitions=partitions, replication=replication, requirements=requirements
     )
@@ -226,15 +225,12 @@ def compare_topics(
     replication: int | None = None,
     requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
 ) -> TopicComparison:
-    """Compare the cluster with topics/*.yaml, tolerating any value that `requirements` accepts.
-
-    Raises ClusterError if the cluster does not respond.
-    """
+    """Compare with topics/*.yaml, tolerating what `requirements` accepts. Raises ClusterError without a response."""
     validate_replication(replication)
     bootstrap = str(reader_config["bootstrap.servers"])
     cluster = _describe_cluster(admin, prefix, bootstrap)
     differences = [
-        TopicDifference(topic_name(prefix, name), "topic", "there", "missing", _CREATE_HINT)
+        TopicDifference(topic_name(prefix, name), "topic", expected="there", actual="missing", remedy=_CREATE_HINT)
         for name in load_topic_specs()
         if name not in cluster.topics
     ]
@@ -307,10 +303,7 @@ def create_topic(
     *,
     validate_only: bool = False,
 ) -> bool:
-    """Create the topic, or return False if it already exists.
-
-    If the cluster rejects the spec's config, retry with the smallest sufficient max.message.bytes.
-    """
+    """Return False if the topic exists. If its config is rejected, retry with the least sufficient message limit."""
     for minimal_size_limit in (False, True):
         config = requirements.build_config(spec, replication, minimal_size_limit=minimal_size_limit)
         new_topic = NewTopic(full_name, num_partitions=partitions, replication_factor=replication, config=config)
@@ -389,7 +382,6 @@ def _compare_replication(cluster: _ClusterTopics, prefix: str, requested: int | 
 def _compare_settings(
     admin: AdminClient, prefix: str, cluster: _ClusterTopics, requirements: TopicRequirements
 ) -> TopicComparison:
-    """Classify each topic setting as accepted, different or hidden."""
     comparison = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]

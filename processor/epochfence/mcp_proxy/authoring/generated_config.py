@@ -40,7 +40,7 @@ def write_default_config(command: list[str]) -> Path:
     name = f"{_derive_server_name(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
     path = get_generated_configs_directory() / f"{name}.toml"
     os.environ[SERVER_VARIABLE] = json.dumps(_to_server_keys(command))
-    text = "\n".join([*format_server_table(name, [MASK]), 'other_tools = "finish"', ""])
+    text = "\n".join([*format_server_table(name, [MASK]), 'other_tools = "finish"', ""])  # all but read-only tools
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists() or path.read_bytes() != text.encode():
@@ -51,7 +51,6 @@ def write_default_config(command: list[str]) -> Path:
 
 
 def _derive_server_name(command: list[str]) -> str:
-    """Return a short name based on the host, package or program."""
     if is_url(command):
         try:
             name = urlsplit(command[0]).hostname or ""
@@ -63,10 +62,7 @@ def _derive_server_name(command: list[str]) -> str:
 
 
 def _find_program_name(command: list[str]) -> str:
-    """Return the server program without its directory, extension or version, or "" if there is none.
-
-    For example, `npx -y @acme/files@1.2` gives "files".
-    """
+    """Return the server program's bare name, such as "files" for `npx -y @acme/files@1.2`, or "" if there is none."""
     is_option_value = False
     for argument in command:
         name = PurePath(argument).name

@@ -96,7 +96,6 @@ def _format_key(read: ToolRequest) -> str:
 
 
 def describe_difference(before: ServerState, after: ServerState) -> str | None:
-    """Describe the first response that changed, or return None if the snapshots are equal."""
     for key, text in before.items():
         if after[key] != text:
             return f"{key} gave {text[:_MAX_DIFF_CHARS]!r} before, and gives {after[key][:_MAX_DIFF_CHARS]!r}"

@@ -32,16 +32,13 @@ class CancellationAction(Enum):
 
 
 class CancelledCall(NamedTuple):
-    """The state of a cancelled call that has no response yet.
-
-    `waited_s` is the time since the cancellation was forwarded or, until then, since a client last waited for the call.
-    """
+    """The state of a cancelled call that has no response yet."""
 
     is_cancellation_sent: bool
     is_timeout: bool
     has_waiting_repeat: bool
-    is_blocking: bool
-    waited_s: float
+    is_blocking: bool  # another call needs one of its resources
+    waited_s: float  # since the cancellation was forwarded or, until then, since a client last waited for the call
 
 
 def choose_action(call: CancelledCall, linger_s: float, settle_s: float) -> CancellationAction:

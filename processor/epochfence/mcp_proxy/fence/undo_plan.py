@@ -39,6 +39,7 @@ class NeedsPersonError(Exception):
 def build_request_values(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> CallValues:
     """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
     values: CallValues = {"arguments": arguments}
+    # `tool.calls` maps "before", "undo", "undo_new" and "lookup" to (tool name, argument template).
     paths = iter_paths([template for key, (_, template) in tool.calls.items() if key != "before"])
     meta_paths = [segments for segments in map(parse_path, paths) if segments[0] == "meta"]
     if ("meta",) in meta_paths:  # a bare `$.meta` selects every key
@@ -62,8 +63,7 @@ async def fetch_old_state(
 
 
 async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> CallValues:
-    """Return the arguments and the old state for a call without `_meta`."""
-    return build_request_values(tool, arguments, {}) | await fetch_old_state(session, tool, arguments, {})
+    return build_request_values(tool, arguments, meta={}) | await fetch_old_state(session, tool, arguments, meta={})
 
 
 def parse_before_response(response: ServerResponse) -> CallValues:
@@ -84,6 +84,7 @@ def was_absent(tool: ToolConfig, values: CallValues) -> bool:
 def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
     undo_tool, template = select_undo(tool, values)
+    # `needs_answer` is a pattern that the result must match. `needs_result`: the undo depends on the result at all.
     has_required_result = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
     if tool.needs_answer is not None and not has_required_result:
         raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
@@ -142,9 +143,10 @@ def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
         return error
     if response.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
+    # `if_slow`: a pattern that hits the CPU limit counts as a match.
     if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
         error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
-    return None if error is None or matches(tool.absent, error) else error
+    return None if error is None or matches(tool.absent, error) else error  # `absent`: errors for "nothing to undo"
 
 
 def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:

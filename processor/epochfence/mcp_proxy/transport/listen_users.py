@@ -47,7 +47,7 @@ class UpstreamAuthenticator:
     async def authenticate(self, authorization: str | None, proxy_url: str) -> HttpUser | Response:
         """Return the user for an `Authorization` header (anonymous if there is none), or an error response."""
         if not authorization:
-            return HttpUser("", None)
+            return HttpUser(user="", authorization=None)
         user, validated_at_s = self._token_cache.get(authorization, (None, 0))
         if user is not None and time.monotonic() - validated_at_s < TOKEN_CACHE_TTL_S:
             return user
@@ -84,7 +84,7 @@ class UpstreamAuthenticator:
             tampered_response = await self._send_probe(f"{signed_part}.{wrong_signature}")
             _raise_if_unavailable(tampered_response)
             if tampered_response.status_code == 401:
-                return HttpUser(derive_user_name(claims), authorization, is_named=True)
+                return HttpUser(derive_user_name(claims), authorization, is_named=True)  # named by trusted claims
         return HttpUser(f"the user of the token {short_digest(authorization)}", authorization)
 
     async def _send_probe(self, authorization: str | None) -> httpx2.Response:
@@ -109,11 +109,10 @@ class UpstreamAuthenticator:
     async def probe_requires_token(self) -> bool:
         """Return whether the server responds with 401 to an anonymous request. False if it is unreachable."""
         with suppress(httpx2.HTTPError):
-            return bool((await self._send_probe(None)).status_code == 401)
+            return bool((await self._send_probe(authorization=None)).status_code == 401)
         return False
 
     def _record_metadata_url(self, challenge: str) -> None:
-        """Record the metadata URL from a `WWW-Authenticate` header, if it uses HTTPS or the server's origin."""
         if match := _METADATA_PARAMETER.search(challenge):
             with suppress(ValueError):
                 url = urljoin(self.url, match[1] or match[2] or "")
@@ -141,7 +140,7 @@ class UpstreamAuthenticator:
             # Provoke a 401 to discover the metadata URL.
             await self.probe_requires_token()
         well_known_urls = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
-        async with _create_http_client({}) as http:
+        async with _create_http_client(headers={}) as http:
             for url in filter(None, [self._metadata_url, *well_known_urls]):
                 if "authorization_servers" in (document := await _fetch_json_object(http, url)):
                     # The signed copy still contains the upstream URL.
@@ -178,7 +177,6 @@ def _raise_if_unavailable(response: httpx2.Response) -> None:
 
 
 async def _fetch_json_object(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
-    """Fetch a JSON object. Return an empty dict on any failure."""
     with suppress(httpx2.HTTPError, httpx2.InvalidURL, ValueError, RecursionError):
         document = (await http.get(url)).raise_for_status().json()
         if isinstance(document, dict):

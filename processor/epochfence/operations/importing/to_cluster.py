@@ -44,7 +44,7 @@ class ClusterImport:
         config = reader_config(settings, bootstrap)
         self._topic_metadata = fetch_topic_metadata(self._admin, config, self._prefix)
         partitions = range(self._topic_metadata.partition_count)
-        self._histories = [KafkaHistory(partition, self._admin, config, lambda: False) for partition in partitions]
+        self._histories = [KafkaHistory(partition, self._admin, config, stop=lambda: False) for partition in partitions]
         self._require_no_processors()
         if not self._was_interrupted():
             for topic in (*_TIMESTAMPED_TOPICS, EPOCH_TABLE):
@@ -85,6 +85,7 @@ class ClusterImport:
             for topic in _TIMESTAMPED_TOPICS
         }
         self._set_timestamp_type("CreateTime")
+        # All schemas go to partition 0. `append` ignores the records' offsets and timestamps.
         writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.read_schemas().items()))
         for topic, steps_by_partition in steps_by_topic.items():
             writer.run_steps(self._prefix + topic, steps_by_partition)

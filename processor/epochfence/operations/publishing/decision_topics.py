@@ -120,7 +120,6 @@ class DecisionTopics:
         return {partition: position for partition, position in positions.items() if position is not None}
 
     def _fetch_last_records(self, bounds: dict[int, Bounds]) -> list[Message]:
-        """Return the last record of each published partition that has one."""
         unread = {partition: end - 1 for partition, (first, end) in bounds.items() if end > first}
         last_records: list[Message] = []
         reader = CommittedReader(lookup_config(self._settings, self._bootstrap), self.target)

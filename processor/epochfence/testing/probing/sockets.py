@@ -137,7 +137,7 @@ def _report_send(connection: _Connection, data: Any) -> None:
     traffic = _get_current_traffic()
     for other in _active_traffic.copy():
         if other is not traffic:
-            other.release(connection)
+            other.release(connection)  # the next response on this connection may not be for that tool
     if traffic is None:
         return
     peer = _format_peer(connection)
@@ -170,7 +170,7 @@ def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[in
     if not data:
         return data
     response = traffic.record_response(connection, data)
-    if response is None:
+    if response is None:  # `traffic` injects a fault
         raise _break_connection(connection)
     return response if len(response) <= size else data
 
