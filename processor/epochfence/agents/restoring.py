@@ -6,6 +6,9 @@ add; `history.ordering` says where. `rollback_to` does the reverse (a *rewind*):
 
 A *bookmark* is the position in the conversation up to which a history is known to be current. In public names, an
 "answer" is a tool result, and a "note" is a notice from the fence to the model.
+
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. A restored call keeps the model's
+tool_call_id or gets one derived from its call_id (`restored_ids`), which later shows that it was already restored.
 """
 
 import re
@@ -185,7 +188,7 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         has_open_calls=bool(history.unanswered),
         answered_ids={tool_call_id for tool_call_id, _ in _count_results(history)},
         get_results=history.answers_to,
-        stopped=fence._bridge.step_outcomes.stopped,
+        stopped=fence._bridge.step_outcomes.stopped,  # model calls whose caller was cancelled
         is_first_request=history.begins_run,
         bypassed=history.bypassed,
     )
@@ -197,10 +200,10 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    if turn.run is not None:
+    if turn.run is not None:  # an exclusive agent run, which a newer one can supersede
         turn.run.raise_if_superseded()
-    must_begin_run = turn.run is not None and turn.run.conversation is None
-    if not turn.is_unanswered and not must_begin_run:
+    must_begin_run = turn.run is not None and turn.run.conversation is None  # it has none until it has begun
+    if not turn.is_unanswered and not must_begin_run:  # the model has replied, so the turn started earlier
         return None
 
     async def begin() -> Missed:
@@ -233,7 +236,8 @@ def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> Tu
     is_sub_agent = current_model_call() is not None
     if history.conversation is None or history.turn is None or is_sub_agent:
         return None
-    return TurnLog(fence._bridge.runtime.log, fence.in_log(""), history.conversation, history.turn, bookmark)
+    agent_prefix = fence.in_log("")
+    return TurnLog(fence._bridge.runtime.log, agent_prefix, history.conversation, history.turn, bookmark)
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
@@ -280,12 +284,12 @@ async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> st
 async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Missed:
     conversation = _require_conversation(history)
     # A sub-agent runs within a single turn, so matching its results is enough.
-    if reader.site is not None and reader.site.model_calls:
-        return await reader.read_for_history(conversation, history.bookmark, _ResultMatcher(history).consume, None)
+    if reader.site is not None and reader.site.model_calls:  # inside a model's tool call, and so in a sub-agent
+        return await reader.read_for_history(conversation, history.bookmark, _ResultMatcher(history).consume, turn=None)
     end_bookmark = await _fetch_end_bookmark(reader, history)
     if end_bookmark is None:
         return Missed()
-    missed = await reader.read_for_history(conversation, end_bookmark, lambda _tool_call_id, _name: False, None)
+    missed = await reader.read_for_history(conversation, end_bookmark, is_known=lambda _id, _name: False, turn=None)
     # A later turn may have repeated a keyed call. The original must not be rolled back.
     retained_ids = await fetch_call_ids_before(reader.runtime.log, reader.agent, conversation, end_bookmark)
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in retained_ids])
@@ -303,14 +307,12 @@ def _require_conversation(history: History) -> str:
 
 
 def _find_last_retained_call(calls: Sequence[ListedCall], missed: Missed) -> str | None:
-    """Return the id of the last call still in effect that precedes the history's end.
-
-    Transactions are skipped, because one may span that point.
-    """
+    """Return the last call still in effect before the history's end. Skip transactions, which may span that point."""
     missed_ids = {call.call_id for call in missed.calls}
     later_ids = set[str]()
     last_retained_id = None
     for call in calls:
+        # A call goes with its parent (`outer`). One without a `name` was made by the application, so order decides.
         if call.call_id in missed_ids or call.outer in later_ids or (later_ids and not call.name):
             later_ids.add(call.call_id)
         elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
@@ -327,11 +329,11 @@ class _ResultMatcher:
 
     def __init__(self, history: History) -> None:
         self._unmatched = _count_results(history)
-        self._may_lack_calls = history.turn is not None and history.turn.is_declared
+        self._may_lack_names = history.turn is not None and history.turn.is_declared
         """If the provider stores the calls server-side, the history's results have no tool names."""
 
     def consume(self, tool_call_id: str, name: str) -> bool:
-        if self._may_lack_calls and self._unmatched[tool_call_id, ""] > 0:
+        if self._may_lack_names and self._unmatched[tool_call_id, ""] > 0:
             name = ""
         self._unmatched[tool_call_id, name] -= 1
         return self._unmatched[tool_call_id, name] >= 0
@@ -339,7 +341,7 @@ class _ResultMatcher:
 
 def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
     # Avoid scanning the whole history when there is nothing to report.
-    has_updates = bool(missed.calls or missed.news)
+    has_updates = bool(missed.calls or missed.news)  # calls that the history lacks; state changes of calls
     history_text = "\n".join(history.said) if has_updates else ""
     used_ids = set(history.tool_call_ids) if has_updates else set()
     unanswered = list(history.unanswered)
@@ -351,7 +353,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
 
         Calls from earlier turns always get a notice too, since trimming may drop everything before the user's message.
         """
-        if call.is_earlier:
+        if call.is_earlier:  # it predates the latest user message
             call = replace(call, note=notice_lines.format_earlier_turn_line(call.note))
             new_id = new_id and restored_ids.to_earlier_turn_id(new_id)
         if new_id is None or restore != "calls" or not _can_insert_call(history, call):
@@ -359,6 +361,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
             return
         used_ids.add(new_id)
         additions.calls.append(replace(call, tool_call_id=new_id))
+        # `is_closed`: the history has this call elsewhere, e.g. with the result "Stopped". The notice links the two.
         if call.is_earlier or call.is_closed:
             sentences.append((existing_id if call.is_closed else None, call.note))
 
@@ -380,7 +383,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         is_relevant = _needs_update(update, history_text, has_call=tool_call_id is not None)
         if not is_relevant or _is_already_reported(update.note, history_text):
             continue
-        if update.answered is None:
+        if update.answered is None:  # otherwise it is the call, which was pending and has now succeeded
             sentences.append((tool_call_id, update.note))
         elif not is_restored and not _has_success(history, update.answered):
             add_call(update.answered, success_id, tool_call_id)
@@ -395,10 +398,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
 def _add_earlier_attempts(
     additions: Restored, calls: Sequence[MissedCall], history: History, restore: Restore
 ) -> Restored:
-    """Repeat the calls of a turn's earlier attempts after the resent user message.
-
-    In an append-only store they appear before that message, where they would not look like a response to it.
-    """
+    """Repeat a retried turn's calls after the resent user message. An append-only store has them only before it."""
     restored_call_ids = {call.call_id for call in additions.calls}
     copies = []
     lines = []
@@ -428,7 +428,8 @@ def _can_insert_call(history: History, call: MissedCall) -> bool:
 
 
 def _is_callable_by_model(history: History, call: MissedCall) -> bool:
-    return call.is_direct and (history.tools is None or call.name in history.tools)
+    is_requested_by_model = call.is_direct  # not made inside another tool or a sub-agent
+    return is_requested_by_model and (history.tools is None or call.name in history.tools)
 
 
 def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
@@ -452,6 +453,7 @@ def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
 
 
 def _needs_update(update: PendingUpdate, history_text: str, *, has_call: bool) -> bool:
+    # `mark` is a tag such as "(call 1a2b3c4d)". A history that contains it has an earlier notice about the call.
     if update.audience is Audience.EVERY or update.mark in history_text:
         return True
     return update.audience is Audience.HAS_CALL and has_call

@@ -5,6 +5,7 @@ and both are rebuilt from the log. A call without a result raises `NotDone`, who
 
 A call is *direct* if the model requested this very tool. An *interrupt* (stored as "asks") is what a tool raises or
 returns to request user input. `Committed` is a success, and `Failed` is a failure that had no effect.
+`stored` is the logged payload: the value's JSON ("returned") and type metadata ("shape", "kind"), or an error.
 """
 
 import sys
@@ -65,7 +66,7 @@ class ResultConverter:
         self._model_call = model_call
         self._is_direct = is_direct
         self._declared_error: BaseException | None = None
-        """An exception covered by `no_effect`. The caller receives it instead of NotDone."""
+        """An exception listed in the tool's `no_effect` option. The caller receives it instead of NotDone."""
         self.not_done: NotDone | None = None
 
     def get_result(self, call_result: Ended) -> Any:
@@ -73,7 +74,7 @@ class ResultConverter:
         outcome = call_result.outcome
         self.warn_if_key_conflict()
         stored = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
-        # A value that matched `refused` is logged as a failure, but is still returned.
+        # A value that matched the tool's `refused` predicate is logged as a failure, but is still returned.
         if isinstance(outcome, Committed) or "refused" in stored:
             return self._get_return_value(call_result, stored)
         ran_here = call_result.run is not None
@@ -104,18 +105,17 @@ class ResultConverter:
             warn_key_conflict(self._tool.name, self._waiter.key_conflict)
 
     def _get_return_value(self, call_result: Ended, stored: dict[str, Any]) -> Any:
-        """Return the original object, or deserialize the stored result."""
         outcome = call_result.outcome
         invocation = self._invocation
         if isinstance(outcome, Committed):
             if invocation.site is not None and invocation.site.step.deduplicate:
-                invocation.site.step.returned.add(get_call_fingerprint(invocation.arguments))
+                invocation.site.step.returned.add(get_call_fingerprint(invocation.arguments))  # to warn of a repeat
             # The log may have accepted the result of a different attempt.
             local_payload = invocation.success_payload
             has_local_value = local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
         else:
             has_local_value = invocation.return_value is not UNSET
-        if has_local_value and (CONVERTED in stored or NOT_STORED in stored):
+        if has_local_value and (CONVERTED in stored or NOT_STORED in stored):  # the log cannot rebuild this object
             return invocation.return_value
         if NOT_STORED in stored:
             self._raise_result_not_stored(call_result, stored[NOT_STORED])
@@ -135,19 +135,14 @@ class ResultConverter:
             raise ToolChangedError(f"{message}, but {error}", call_id) from None
 
     def _raise_result_not_stored(self, call_result: Ended, reason: str) -> NoReturn:
-        """Report a duplicate call whose original result could not be stored.
-
-        A model gets NotDone with a message saying that the call succeeded. Application code gets a different exception,
-        because it would treat NotDone as a failure.
-        """
+        """A model gets a NotDone that reports the success. Application code would mistake that type for a failure."""
         if self._is_direct or isinstance(call_result.outcome, Failed):
-            self.not_done = self.build_failure(call_result, None)
+            self.not_done = self.build_failure(call_result, cause=None)
             raise self.not_done
         message = f"{self._tool.name} has succeeded ({call_result.outcome.call_id}), and did not run again"
         raise AnswerNotStoredError(f"{message}. Its answer is not in the log, because {reason}")
 
     def build_failure(self, call_result: Ended, cause: BaseException | None) -> NotDone:
-        """Build the error for a call that ended without a result."""
         outcome = call_result.outcome
         name = self._tool.name
         if isinstance(outcome, Committed):
@@ -183,7 +178,7 @@ class ResultConverter:
         return reason or str(stored.get("error"))
 
     def record_option_failure(self, option: str, error: BaseException) -> str:
-        """Return the reason to show the model. It includes the error's message only if `no_effect` covers it."""
+        """Return what to tell the model when an option's callback raised. Only `no_effect` errors are quoted."""
         self._invocation.withhold_sensitive_message(error)
         if not self._tool.declared_errors.covers(error):
             return f"{option} failed ({type(error).__name__})"
@@ -235,7 +230,7 @@ def _deserialize_result(
     json_value = stored.get("returned")
     shape = stored.get("shape")
     type_tag = stored.get("kind")
-    if CONVERTED in stored:
+    if CONVERTED in stored:  # only the output of a method such as `to_dict` was stored
         return decode_bytes(json_value, shape)
     if for_framework and isinstance(shape, list) and has_omitted_fields(shape):
         # Of [shape, exact form, exact shape], use the first: the model sees secrets masked, as on the first run.

@@ -25,8 +25,6 @@ from epochfence.errors import UsageError
 
 
 def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
-    """Build the runtime's `Tool`, named with the agent's prefix."""
-
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
         # No reset is needed, because each attempt runs in its own task.
@@ -38,16 +36,16 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        with use_owner_threads(lookup, effect.check_last):
+        with use_owner_threads(owner=lookup, pre_start_check=effect.check_last):
             result = await _run_callback(tool.lookup, tool, effect)
         if result is None:
             return None
-        tool.require_answer(result)
+        tool.require_answer(result)  # raises for a value that may mean "not found"
         try:
             stored, payload = serialize_lookup_result(tool.forms["return"], result)
         except NoBodyError:
-            tool.reject_finding(f"a {type(result).__name__} without a JSON form")
-        if tool.refused is not None and to_sync_bool(tool.refused(result)):
+            tool.reject_finding(f"a {type(result).__name__} without a JSON form")  # raises UsageError
+        if tool.refused is not None and to_sync_bool(tool.refused(result)):  # the user's test for a definite failure
             raise NoEffect(stored | {"refused": True})
         return payload
 
@@ -76,13 +74,13 @@ def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
 
 async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
     """Run an undo or lookup. If it read an unrecoverable argument, escalate even if it caught that error."""
-    undo = tool.undo_of(effect)
+    undo = tool.undo_of(effect)  # the callback's argument
     assert isinstance(undo.args, UndoArguments)
     try:
         result = await call_function(function, undo)
     except Exception as error:
         if tool.has_unlogged or UNLOGGED_KEY in StoredArguments.parse(effect.arguments).digests:
-            # The backend's error message may echo an unlogged value.
+            # The backend's error message may echo an argument that is kept out of the log.
             withhold_message(error)
         if undo.args.escalation is None:
             raise

@@ -118,14 +118,12 @@ def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> It
     for record in log.partition(partition).read(topic, *bounds):
         event = decode(record.key, record.value)
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
-        input_ref = Input(topic, partition, record.offset, record.timestamp_ms, "")
+        input_ref = Input(topic, partition, record.offset, record.timestamp_ms, event_id="")
         yield RejectedInput(classify_rejection(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
 
 
 @dataclass
 class RejectionGroup:
-    """The rejected inputs of one kind."""
-
     kind: RejectionKind
     fix: str
     newest: Input

@@ -54,7 +54,6 @@ def _to_unix_ms(moment: datetime) -> int:
 
 
 def _parse_unix_ms(digits: str) -> int:
-    """Raises UsageError if the number of digits suggests another unit."""
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
     meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "no time")

@@ -125,7 +125,7 @@ class Timeline:
     call_id: str
     partition: int
     moments: tuple[Moment, ...]
-    """Excludes state queries, which do not change the call."""
+    """Excludes state queries (`is_question`), which do not change the call."""
     within: TimeRange = ALL_TIME
     ends_early: bool = False
     """Whether the source is an export that stops before the end of the log."""
@@ -191,7 +191,7 @@ class Timeline:
             return self
         summary = replace(self.story, log_options=log_options)
         if not bodies:
-            # Check this first: without the bodies, the summary cannot tell whether the tool ever received the key.
+            # `uuid` is None if the tool never received the key. Read it now, because it depends on the bodies.
             key = summary.idempotency_key if summary.uuid else ""
             summary = replace(summary, arguments=None, answer=None, idempotency_key=key)
         return replace(self, story=summary)
@@ -261,7 +261,7 @@ def read_timelines(
             partition,
             visible_moments,
             within,
-            ends_early=not extent.has_table,
+            ends_early=not extent.has_table,  # only a source that reaches the log's end has the epoch table
             begins_with_log=extent.begins_after is None and log_start == 0,
             gap=later_gap,
             decided=tuple(moment.decision for moment in call_moments),
@@ -283,6 +283,7 @@ def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[
     summaries = {call_id: timeline.story for call_id, timeline in timelines.items()}
     succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
+    # Without a parent (`outer`), only its own undo call can roll a call back. Either id yields the call's summary.
     ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
     for summary in read_summaries(log, ids_to_read, since_ms):
         if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:

@@ -48,8 +48,6 @@ class _OpenTransaction(NamedTuple):
 
 
 class _Marker(NamedTuple):
-    """A commit or abort marker that is missing from one partition."""
-
     partition: PartitionId
     producer_id: int
     epoch: int
@@ -192,7 +190,6 @@ class _MarkerWriter:
         ]
 
     def write(self, marker: _Marker) -> None:
-        """Write a marker. Raises ClusterError if the broker refuses."""
         from kafka.errors import for_code
         from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 

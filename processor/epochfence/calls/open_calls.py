@@ -4,7 +4,8 @@
 requests use it to find calls that they must wait for.
 
 Calls with the same `Target` are *duplicates*: undoing one `reserve(seat=12)` could also remove the effect of another. A
-*finishing* call (`in_doubt="finish"`) is completed instead of undone after a timeout.
+*finishing* call (`in_doubt="finish"`) is completed instead of undone after a timeout. Each dispatch of a tool or an
+undo uses up one of the call's *epochs*, of which it has a limited number.
 """
 
 import asyncio
@@ -59,8 +60,8 @@ class UnfinishedCall(CallProgress):
     token: FenceToken
     first_position: tuple[int, int]
     """(partition, offset) of the first decision about the call that this process read."""
-    timeout_in_log_ms: int
-    runner: str | None
+    timeout_in_log_ms: int  # from the dispatch; the tool's options may have changed since
+    runner: str | None  # the client that was named to run the tool
     opening: DecisionMetadata | None = None
     """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
     undo_decision: CommittedDecision | None = None
@@ -157,7 +158,7 @@ class OpenCalls:
     # ---- duplicate calls ---------------------------------------------------------------------------------------------
 
     def find_by_target(self, target: Target | None) -> list[str]:
-        """Return the ids of calls on `target` that are aborted or open in another process. Some may have settled."""
+        """Return the ids of calls on `target` that are aborted or open in another process. Some may have closed."""
         return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 
     def add_target(self, call_id: str, target: Target | None) -> None:
@@ -194,7 +195,6 @@ class OpenCalls:
             self._watched_targets[target] = self._watched_targets.get(target, [])
 
     def _record_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
-        """Record a newly opened call if its target is being watched."""
         if not self._watched_targets or is_undo(call.call_id):
             return
         target = compute_target(call.tool, arguments)
@@ -203,7 +203,6 @@ class OpenCalls:
             self._watched_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
 
     def evict_if_finished(self, call_id: str) -> None:
-        """Drop the call's run and target once it is closed and its tool is no longer running here."""
         if call_id not in self.calls and not self.is_tool_running(call_id):
             self.runs.pop(call_id, None)
             self.drop_target(call_id)
@@ -214,7 +213,7 @@ class OpenCalls:
         """Apply a partition's next decision. Return the affected call if it is still unfinished."""
         decision = committed.decision
         if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
-            return None
+            return None  # the event concerns no call, or another use of this call_id
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
             call = self._apply_dispatch(call, committed, decision.dispatch)
@@ -281,6 +280,6 @@ class OpenCalls:
         else:
             call.undo_decision = committed
             call.is_undo_refused &= not is_new_undo_request(committed.decision)
-        if not is_tool_dispatch or call_id not in self.followed:
+        if not is_tool_dispatch or call_id not in self.followed:  # aborted, or open in another process
             self.add_target(call_id, compute_target(tool, dispatch.arguments))
         return call

@@ -12,6 +12,9 @@ for at least `Tool.quiet_ms`, the time in which the tool's requests can still ta
 
 A finishing call may turn out to duplicate an earlier call of its conversation. It is then *redirected*: it fails with a
 NoEffect that names the earlier call, and the caller gets that call's result.
+
+A request that is repeated after an undo starts the call's next *run*, under a new call_id. `first_id` is that of run 0.
+An *exclusive run* is unrelated: it is a run of the agent, which a newer one can supersede.
 """
 
 import asyncio
@@ -79,17 +82,13 @@ class Prerequisites:
     # ---- while the request waits ------------------------------------------------------------------------------------
 
     async def record_waiting(self) -> None:
-        """Record in the conversation, once, that this request is waiting.
-
-        A rollback cannot find a call that has not opened. Instead, the request later checks for rollbacks after this
-        entry.
-        """
+        """Record the wait, once. A rollback cannot find an unopened call, so the request checks for one afterwards."""
         if self._request.conversation is None or self._wait_entry_number is not None:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
         wait_entry = CallWaiting(self._tool.name, self._services.agent)
         head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
-        self._wait_entry_number = None if head is None else head.count
+        self._wait_entry_number = None if head is None else head.count  # None: the log does not support ledgers
         await self._check_exclusive_run(head)
 
     async def check_for_duplicate(self, call_id: str) -> None:
@@ -112,7 +111,7 @@ class Prerequisites:
         self._has_sent_entries = True
 
     async def write_deferred_entries(self, call_id: str) -> None:
-        """Write the entries that were deferred until the key conflict check had passed."""
+        """Write the entries that had to wait for the check that no call has this key with other arguments."""
         if not self._has_sent_entries:
             self.send_entries(call_id)
             await self._ensure_entries(call_id)
@@ -123,12 +122,12 @@ class Prerequisites:
         return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
 
     async def _record_key_use(self, run: Run) -> None:
-        if self.has_business_key and run.shares_uuid is None:
+        if self.has_business_key and run.shares_uuid is None:  # None: not recorded yet
             run.shares_uuid = await used_keys.record_start(self._call_log, run.ref)
 
     async def prepare_retry(self, run: Run) -> bool:
         """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
-        # A rollback closes this ledger first, but cancels the call only after undoing all later calls.
+        # A rollback first closes this ledger (`lineage` is its id), and cancels the call only after undoing later ones.
         is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(run.lineage))).is_closed()
         if is_in_rollback or not await self._ensure_entries(run.call_id):
             return False
@@ -146,10 +145,7 @@ class Prerequisites:
             return False
 
     async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
-        """Return the redirect for a call that another request opened, if that request must have been redirected too.
-
-        Return None if it may have started the tool instead.
-        """
+        """Return the redirect that the request which opened this call must have got, or None if it may have started."""
         conversation = self._request.conversation
         is_own_first_run = self._identity is self._request.identity and not self._run_number
         if conversation is None or not is_own_first_run:
@@ -162,10 +158,7 @@ class Prerequisites:
         return _build_redirect(self.duplicate_id)
 
     async def _write_entries(self, call_id: str) -> bool:
-        """Register the call with its parent and conversation, and return whether the tool may start.
-
-        It may not if the key has a later run or the request is redirected.
-        """
+        """Write step 1. Return False if the tool must not start: its key has a later run, or it is redirected."""
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
             writes.append(self._register_with_parent(call_id, self._request.outer))
@@ -180,12 +173,11 @@ class Prerequisites:
         return self.newest_run <= self._run_number and self.duplicate_id is None
 
     async def _register_with_parent(self, call_id: str, parent: Run) -> None:
-        """Append the call to its parent's ledger. Raise OuterCallEndedError if that ledger is closed."""
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
-        keep_ms = max(run.tool.quiet_ms for run in parent.chain)
+        keep_ms = max(run.tool.quiet_ms for run in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
         response = await nested_ledger.append(entry, keep_ms=keep_ms)
-        if response is not None and not response.accepted:
+        if response is not None and not response.accepted:  # the parent's ledger is closed
             raise OuterCallEndedError
 
     async def _register_in_conversation(self, call_id: str, name: str) -> None:
@@ -254,7 +246,7 @@ class Prerequisites:
             start_entry = await self._write_start(run, free_resources)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
-        if run.is_late:
+        if run.is_late:  # aborted, or past its deadline
             run.apply(RunEvent.ABORTED)
         else:
             run.apply(RunEvent.REFUSED if start_entry is None else RunEvent.PREPARED)
@@ -270,11 +262,11 @@ class Prerequisites:
             return None
         if asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # Opening took so long that a newer exclusive run may have stopped waiting for this call.
-            await self._check_exclusive_run(None)
+            await self._check_exclusive_run(head=None)  # fetches the current head
         await self._record_key_use(run)
         if self._needs_legacy_barrier() and not await set_undo_barrier(self._call_log, run.ref):
             return None
-        if not free_resources:
+        if not free_resources:  # the call needs none
             await self._protect_from_late_undo(run)
             return StartEntry(claims={})
         claims = await self._services.resources.claim(run, free_resources)

@@ -38,10 +38,10 @@ class Request:
       that is a JSON object with `"asks"` means that the tool needs input; its next run inherits the nested calls.
     - `outer`: the parent run, if this call is nested in another tool or a transaction.
     - `before`: reads the state that an undo would restore, as UTF-8. Called once `resources` are claimed.
-    - `alone_on`: `Tool.target` values, this call's own first. The call waits for open calls with these targets. Unlike
+    - `alone_on`: *targets* (keys derived from arguments), its own first. It waits for open calls with these. Unlike
       `resources`, this needs no log request, but it sees another process's call only after consuming its decision.
     - `last_arguments`: recomputes the arguments once nothing blocks the call.
-    - `target`: the precomputed value of `Tool.target`, if available.
+    - `target`: this call's target, if already computed.
     - `note`: extra fields for the call's entry in the conversation ledger.
     - `undo_if_cancelled`: abort the call when the last request waiting for it is cancelled.
     - `needs_thread`: each attempt first waits for one of the tool's thread slots.
@@ -75,8 +75,6 @@ class Ended(NamedTuple):
 
 @dataclass(slots=True)
 class Services:
-    """The components shared by all calls of a process."""
-
     call_log: CallLog
     agent: str
     open_calls: OpenCalls

@@ -2,8 +2,8 @@
 
 Each resource has a ledger (an append-only list in the log) of *claims*. The newest claim is the lock.
 
-1. A call waits, holding nothing, until the newest claimant of each of its resources has settled. Competing processes
-   queue (see `resource_queue`).
+1. A call waits, holding nothing, until the newest claimant of each of its resources has *settled*: neither its tool
+   nor its undo has work left. Competing processes queue by taking a `Ticket`.
 2. It opens and appends its claim with a compare-and-set on the entry count. If it loses the race, it ends without
    effect and waits again.
 3. It stores the prior state in its `start` ledger. Only then does the tool start.
@@ -42,7 +42,7 @@ from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
 QueueKey = tuple[str, str]
-"""(resource name, id of the nearest parent with resources or ""). For `Request.alone_on`: (target digest, scope)."""
+"""(resource name, id of the nearest parent with resources or ""). Other local waits use (target digest, scope)."""
 
 NO_WAIT: Final = None
 """Pass as `deadline_s` for a non-blocking check."""
@@ -105,7 +105,6 @@ class Resources:
         return is_first
 
     def leave_queue(self, queue_key: QueueKey, is_first: asyncio.Event) -> None:
-        """Wake the next local waiter, or delete the queue if it is empty."""
         queue = self._queues[queue_key]
         del queue[is_first]
         if queue:
@@ -126,10 +125,7 @@ class Resources:
             self._contended_until_s.popitem(last=False)
 
     def update_contention(self, name: str) -> bool:
-        """Poll for other processes' tickets and return whether the resource is contended.
-
-        Call this only from the front of the local queue.
-        """
+        """Poll for other processes' tickets, and return whether there is contention. Only the first waiter may call."""
         if name not in self._queue_watches:
             self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
         # The next log request will raise the error.
@@ -147,13 +143,10 @@ class Resources:
     async def wait_until_free(
         self, name: str, exempt_ids: Collection[str], deadline_s: float | None
     ) -> FreeResource | None:
-        """Wait until no call outside `exempt_ids` holds the resource. Raise BusyError at the deadline.
-
-        With NO_WAIT, return None if it is held.
-        """
+        """Wait out all holders but `exempt_ids`. Raise BusyError at the deadline, or return None with NO_WAIT."""
         claims = self._call_log.ledger(ledgers.resource_claims(name))
         while True:
-            head = await claims.require_head("resource=")
+            head = await claims.require_head(feature="resource=")
             newest = await claims.read_newest_record(head)
             if newest is None:
                 return FreeResource(name, head.count, last_writer=None)
@@ -198,10 +191,7 @@ class Resources:
             await asyncio.sleep(min(next(delays), remaining_s))
 
     async def _has_released(self, state: CallState | None, expiry_ms: float) -> bool:
-        """Return whether a call has released its resources.
-
-        An escalated call holds them only while its requests can still land or its undo is being retried.
-        """
+        """An escalated call holds its resources only while its requests can still land or its undo is being retried."""
         if is_settled(state):
             return True
         # Here `Compensated` is unsettled: it got a late result, which may need an operator too.
@@ -263,14 +253,14 @@ class Resources:
         exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
         awaited: list[CallRef] = []
         while True:
-            resource = await self.wait_until_free(name, exempt_ids, math.inf)
+            resource = await self.wait_until_free(name, exempt_ids, deadline_s=math.inf)
             assert resource is not None
             if not resource.entry_count:
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
             later_effect = await self._find_later_effect(name, resource.last_writer, call, position, rollback_ids=())
             if later_effect is None:
                 break
-            if later_effect.call is None or later_effect.call in awaited:
+            if later_effect.call is None or later_effect.call in awaited:  # still in effect after the wait for its undo
                 raise PersonNeeded(RESOURCE_CHANGED_REASON)
             awaited.append(later_effect.call)
             await self._wait_for_undo(later_effect.call)
@@ -282,7 +272,7 @@ class Resources:
         """If the call is being rolled back, wait until its undo completes or is escalated."""
         async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
             async for state in states:
-                if not isinstance(state, Permit | Compensating):
+                if not isinstance(state, Permit | Compensating):  # neither running (`Permit`) nor being undone
                     return
 
     async def wait_for_parents(self, call: CallRef, exempt_ids: Collection[str]) -> None:
@@ -321,7 +311,7 @@ class Resources:
         return await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
 
     async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
-        """Return whether a parent on the resource succeeded or was kept, and is not being rolled back."""
+        """Return whether a parent on the resource succeeded or an operator kept it, and is not being rolled back."""
         for parent in position.ancestors:
             state = await self._call_log.fetch_state(parent.call_id)
             if isinstance(state, Kept):
@@ -353,12 +343,12 @@ class Resources:
         """
         while writer not in (call, position.previous):
             if writer is None:
-                return _LaterEffect(None)
+                return _LaterEffect(call=None)
             if writer.call_id not in rollback_ids and await self._call_log.may_have_effect(writer.call_id) is not False:
-                return _LaterEffect(writer)
+                return _LaterEffect(writer)  # `may_have_effect` is None for an expired call
             link = (await self.fetch_claim_positions(writer)).get(name)
             if link is None:
-                return _LaterEffect(None)
+                return _LaterEffect(call=None)
             writer = link.previous
         return None
 
@@ -415,7 +405,7 @@ class ResourceWait:
                 async with timeout_at(deadline_s):
                     await is_first.wait()
             except TimeoutError:
-                raise BusyError(None) from None
+                raise BusyError(earlier=None) from None
         return is_first.is_set()
 
     async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
@@ -434,7 +424,7 @@ class ResourceWait:
     async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float | None) -> FreeResource | None:
         """Wait for one resource, joining the cross-process queue only if it is held or was recently contended."""
         wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
-        if self._queue_group or name in self._tickets:
+        if self._queue_group or name in self._tickets:  # a parent holds resources, or the call has queued already
             return await wait_until_free()
         resource = None
         if not self._resources.update_contention(name):

@@ -180,7 +180,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
             decision = await resolver.resolve(call_id)
         if not resolution.is_fulfilled_by(decision):
             raise EpochfenceError(describe_conflict(decision))
-        # Someone else's request resolved the call before this one was decided.
+        # Someone else's request resolved the call first, so the final decision precedes one already printed.
         if decision.seq < max(printed_seqs):
             notify(describe_conflict(decision))
         if resolution is ResolveAction.UNDO_AGAIN:

@@ -44,8 +44,6 @@ def register(app: typer.Typer) -> None:
 
 
 class UndoSelection(NamedTuple):
-    """One call, or the calls of a conversation."""
-
     call_id: str | None
     conversation: str | None
     after: str | None
@@ -94,10 +92,7 @@ def undo(
 async def _run_rollback(
     settings: Settings, selection: UndoSelection, options: str, *, apply: bool, wait_s: float, as_json: bool
 ) -> bool:
-    """Roll back and print the selected calls. Without `apply`, this is a dry run.
-
-    Returns whether all calls were undone or, in a dry run, can be. `options` selects the log in suggested commands.
-    """
+    """Return whether all calls were undone or, without `apply`, can be. `options` go into suggested commands."""
     printer = LinePrinter()
     already_requested = False
     async with connect(settings) as connection:

@@ -51,7 +51,6 @@ class DueDispatches:
         self._queues.setdefault(queued.tool, deque()).append(queued)
 
     def keep_only(self, is_open: Callable[[QueuedDispatch], bool]) -> None:
-        """Drop the dispatches that have ended while they waited."""
         still_open = list(filter(is_open, self))
         self._queues.clear()
         for queued in still_open:

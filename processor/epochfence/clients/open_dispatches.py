@@ -2,7 +2,7 @@
 
 A *dispatch* is a command inside a decision: run this tool, or undo this call. It is *open* until a later decision ends
 it. Gateways and compensators apply all committed decisions before starting any dispatch, so they never start one that
-is already fenced.
+has already ended.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -43,10 +43,7 @@ class OpenDispatch:
 
 
 class OpenDispatches:
-    """The open dispatches that match `dispatch_filter`: at most one per call, the newest.
-
-    Uses a few hundred bytes per dispatch, plus up to `max_cached_bytes` of bodies.
-    """
+    """Each call's newest open dispatch that matches the filter. Each takes a few hundred bytes, plus cached bodies."""
 
     def __init__(self, dispatch_filter: Callable[[Dispatch], bool], max_cached_bytes: int = MAX_CACHED_BYTES) -> None:
         self._filter = dispatch_filter
@@ -128,12 +125,10 @@ class OpenDispatches:
             yield self._new.pop(next(iter(self._new)))
 
     def get(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
-        """Return the call's open dispatch if it has this token, otherwise None."""
         open_dispatch = self._by_call_id.get(call_id)
         return open_dispatch if open_dispatch is not None and open_dispatch.token == token else None
 
     def pop_cached_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch | None:
-        """Evict and return the full dispatch, or return None if it is not cached."""
         dispatch = open_dispatch.dispatch
         if self._by_call_id.get(open_dispatch.call_id) is open_dispatch:  # otherwise `_drop` has freed its bytes
             self._cached_bytes -= open_dispatch.cached_bytes

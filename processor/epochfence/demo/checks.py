@@ -16,8 +16,6 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reas
 
 
 class DemoCheck(NamedTuple):
-    """A statement to display, and whether it is true."""
-
     text: str
     holds: bool
 
@@ -26,12 +24,9 @@ class DemoCheck(NamedTuple):
 class DemoEvidence:
     """The final seat states of both scenarios, and the fenced scenario's log."""
 
-    naive: SeatSnapshot
-    """Call 7 without the fence."""
-    on_time: SeatSnapshot
-    """Call 6 with the fence."""
-    late: SeatSnapshot
-    """Call 7 with the fence."""
+    naive: SeatSnapshot  # call 7 without the fence
+    on_time: SeatSnapshot  # call 6 with the fence
+    late: SeatSnapshot  # call 7 with the fence
     decisions: Sequence[Decision]
     proof: Proof
 
@@ -42,7 +37,6 @@ class DemoEvidence:
 
     @property
     def fenced_checks(self) -> list[DemoCheck]:
-        """Checks on the decisions and final seat states of the two fenced calls."""
         on_time = [decision for decision in self.decisions if decision.call_id == ON_TIME_CALL.call_id]
         late = [decision for decision in self.decisions if decision.call_id == LATE_CALL.call_id]
         commit = next((decision for decision in late if decision.verdict is Verdict.COMMIT), None)
@@ -86,7 +80,6 @@ def _snapshot_to_json(snapshot: SeatSnapshot) -> dict[str, Any]:
 
 
 def _list_commits(decisions: Sequence[Decision]) -> list[tuple[int | None, CommittedBy | None]]:
-    """Return the epoch of each commit, and whether a result or a compensation caused it."""
     return [(d.committed_epoch, d.committed_by) for d in decisions if d.verdict is Verdict.COMMIT]
 
 

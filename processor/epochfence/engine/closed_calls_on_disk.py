@@ -255,8 +255,7 @@ def write_to_store(table: ClosedStore, table_changes: TableChanges, checkpoint: 
 
 
 def has_lingering_effect(record: CallRecord) -> bool:
-    """Whether a closed call's side effect may still exist."""
-    return record.may_stand or record.has_flagged_effect
+    return record.may_stand or record.has_flagged_effect  # one that can still be undone, or one that cannot
 
 
 def _encode_sortable_time(time_ms: int) -> bytes:

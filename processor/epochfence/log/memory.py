@@ -55,7 +55,6 @@ class MemoryLog:
         self.pending.append((self._table_topic, key, value))
 
     def commit(self, timestamp_ms: int = 0) -> None:
-        """Commit the pending records, with `timestamp_ms` as their broker timestamp."""
         for index, (topic, key, value) in enumerate(self.pending):
             record = LogRecord(self.end_offsets[topic], timestamp_ms, key, value)
             if index in self._snapshots:

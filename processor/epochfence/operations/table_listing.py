@@ -31,7 +31,7 @@ def get_outcome(record: CallRecord, undo_states: UndoStates | None) -> State:
     state = state_of_record(record)
     if not undo_states or state not in (State.DONE, State.KEPT):
         return state
-    undo_state = undo_states.get(to_undo_id(record.call_id), State.FAILED)
+    undo_state = undo_states.get(to_undo_id(record.call_id), State.FAILED)  # no undo call is like a failed one
     return state if undo_state is State.FAILED else state_after_rollback(undo_state)
 
 
@@ -40,8 +40,8 @@ class TableFilter(NamedTuple):
 
     status: Status | None = None
     outcome: State | None = None
-    unsettled: bool = False
-    outstanding: bool = False
+    unsettled: bool = False  # a late effect awaits its undo
+    outstanding: bool = False  # see `may_have_effect`
 
     def matches(self, record: CallRecord, undo_states: UndoStates) -> bool:
         return (
@@ -71,9 +71,8 @@ class TableListing:
         return list(filter(may_have_effect, records)), undo_states
 
     def read_partitions(self, table_filter: TableFilter, undo_states: UndoStates) -> Iterator[TablePartition]:
-        """Yield the partitions one at a time, with only their matching records."""
         if table_filter == TableFilter():
-            return self._read(None)
+            return self._read(predicate=None)
         return self._read(lambda record: table_filter.matches(record, undo_states))
 
     def read_call_with_undo(self, call_id: str) -> tuple[LocatedCall | None, UndoStates]:

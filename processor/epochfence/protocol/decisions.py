@@ -38,11 +38,11 @@ class Dispatch:
     action: Action
     tool: str
     arguments: bytes | None
-    epoch: int
-    incarnation: int
+    epoch: int  # a per-call counter; a result from an earlier epoch is stale
+    incarnation: int  # the offset of the ToolCall, which tells apart reuses of a call_id
     runner: str | None
     idempotency_key: str
-    call_idempotency_key: str | None
+    call_idempotency_key: str | None  # for a compensation, the key that the tool was given
     evidence: bytes | None
     timeout_ms: int
     attempt: int
@@ -111,7 +111,7 @@ class Checkpoint:
     inputs: tuple[InputPosition, ...]
     decisions_topic_id: str
     partition_count: int
-    stream_time_ms: int
+    stream_time_ms: int  # the clock by which calls expire, advanced by the inputs' timestamps
     retention_ms: int
     max_body_bytes: int
     chain: Chain
@@ -139,14 +139,14 @@ class Decision:
     verdict: Verdict
     reason: Reason
     event: EventType
-    epoch: int | None
+    epoch: int | None  # as stated by the event
     outcome: Outcome | None
     cause: Cause | None
     execution_id: str | None
     input: Input
     incarnation: int | None
-    live_epoch: int
-    status: Status | None
+    live_epoch: int  # the call's current epoch
+    status: Status | None  # None if the decision involves no call record
     committed_epoch: int | None
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
@@ -231,7 +231,7 @@ class Decision:
 
     @property
     def reports_effect(self) -> bool:
-        """Whether this flags a late success on a committed call with `orphans = REPORT`.
+        """Whether this flags a late success on a committed call that only reports orphans (`orphans = REPORT`).
 
         The earlier compensation may or may not have removed that effect. Always false under rules version 1.
         """
@@ -314,10 +314,7 @@ def build_stateless_rejection(
     orphaned_effect: bool,
     rules_version: int = RULES_VERSION,
 ) -> Decision:
-    """Build a rejection that involves no call record: a failed admission check or an unknown call.
-
-    `event` is None if the input could not be decoded.
-    """
+    """Reject an invalid event or one for an unknown call. `event` is None if the input could not be decoded."""
     event_fields = _NO_EVENT_FIELDS if event is None else _extract_event_fields(event)
     event_type, epoch, outcome, cause, execution_id = event_fields
     return Decision(

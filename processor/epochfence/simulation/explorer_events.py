@@ -1,7 +1,7 @@
 """The events that the model checker (explorer.py) tries on its one call, a seat reservation.
 
-They come from well-behaved participants, or from a *hostile* sender that ignores the protocol. The call always has
-incarnation 0, the offset of the event that opened it.
+They come from well-behaved participants, or from a *hostile* sender that ignores the protocol. An event's first
+argument is an arbitrary event_id, and its last two are the sender and the time.
 """
 
 from collections.abc import Iterator
@@ -15,6 +15,7 @@ from epochfence.simulation.world import ExplorationSettings, PendingReply
 CALL_ID = "7"
 SUCCESS_PAYLOAD = b"seat 12 held"
 CONFLICTING_PAYLOAD = b"seat 13 held"
+_INCARNATION = 0  # the offset of the event that opened the call
 WRONG_INCARNATION = 999_999
 _OVERSIZED_PAYLOAD = bytes(256 * 1024 + 1)  # one more than the default max_body_bytes
 
@@ -44,11 +45,11 @@ def build_tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> To
 
 
 def build_reply_event(call: ToolCall, reply: PendingReply) -> Event:
-    execution_id = reply.execution_id
+    epoch, execution_id = reply.epoch, reply.execution_id
     if reply.from_tool:
         payload = SUCCESS_PAYLOAD if reply.outcome is Outcome.SUCCESS else None
-        return Result("r", call.call_id, reply.epoch, 0, execution_id, reply.outcome, payload, "gateway", 0)
-    return Compensation("c", call.call_id, reply.epoch, 0, execution_id, reply.outcome, None, "compensator", 0)
+        return Result("r", call.call_id, epoch, _INCARNATION, execution_id, reply.outcome, payload, "gateway", 0)
+    return Compensation("c", call.call_id, epoch, _INCARNATION, execution_id, reply.outcome, None, "compensator", 0)
 
 
 def iter_valid_events(call: ToolCall, record: CallRecord | None, settings: ExplorationSettings) -> Iterator[Event]:
@@ -79,8 +80,8 @@ def iter_hostile_events(call: ToolCall, record: CallRecord | None) -> Iterator[E
         # Other arguments under the same call_id.
         yield replace(call, arguments=b"seat 13", idempotency_key="j", max_epochs=8, source="hostile")
     for epoch in (None, 0, *range(1, live_epoch + 2)):
-        yield Timeout("t", call.call_id, epoch, 0, Cause.DEADLINE, "hostile", 0)
-        for incarnation in (0, WRONG_INCARNATION):
+        yield Timeout("t", call.call_id, epoch, _INCARNATION, Cause.DEADLINE, "hostile", 0)
+        for incarnation in (_INCARNATION, WRONG_INCARNATION):
             for outcome in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.UNKNOWN):
                 for payload in (SUCCESS_PAYLOAD, CONFLICTING_PAYLOAD, None, _OVERSIZED_PAYLOAD):
                     yield Result("h", call.call_id, epoch, incarnation, "h", outcome, payload, "hostile", 0)

@@ -75,7 +75,7 @@ class LastWriter:
 def run_last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
     """Return the state after each event. A None event represents an unparsable line."""
     writer = LastWriter()
-    return [NaiveWrite(None, None, False) if event is None else _apply_event(writer, event) for event in events]
+    return [NaiveWrite(None, None, ghost=False) if event is None else _apply_event(writer, event) for event in events]
 
 
 def _apply_event(writer: LastWriter, event: Event) -> NaiveWrite:

@@ -58,14 +58,14 @@ def parse_state(name: str) -> State:
 def state_after(decision: Decision) -> State | None:
     """Return the call's state after this decision, or None if it changes nothing or is not about a call.
 
-    A single decision does not reveal forward recovery or a rollback by another call. Use `CallView` for those.
+    A single decision does not show that a fence is completing the call, or a rollback undoing it. `CallView` does.
     """
     if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return None
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return None
     if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
-        return None
+        return None  # it only prepares for an operator's resolution, which follows
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
     if decision.dispatch is not None:
@@ -86,18 +86,18 @@ def state_of_record(record: CallRecord) -> State:
         return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
+    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:  # each attempt takes one epoch
         return State.BEING_UNDONE
     if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:
-        return State.NEEDS_A_PERSON
-    if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
+        return State.NEEDS_A_PERSON  # each of these flags means that an unwanted effect may remain
+    if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:  # no clean-up has succeeded
         return State.FAILED
     return State.KEPT if was_kept(record) else State.UNDONE
 
 
 def is_cleaning_up(record: CallRecord) -> bool:
     """Whether a committed call has a pending undo that was dispatched after its latest late effect."""
-    return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch
+    return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch  # the epoch in which it was reported
 
 
 def state_after_rollback(undo_state: State) -> State:

@@ -41,7 +41,6 @@ class ThreadSlot:
 
     @property
     def are_all_holders_overdue(self) -> bool:
-        """Whether every function running for this tool is past its deadline."""
         return all(slot.is_overdue is not None and slot.is_overdue() for slot in self._compartment.holders)
 
     async def wait(self, timeout_s: float | None = None) -> bool:

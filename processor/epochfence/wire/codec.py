@@ -91,7 +91,6 @@ def get_frame(schema: str) -> bytes:
 
 
 def parse_registry_id(value: bytes) -> int:
-    """Return the schema id of a Confluent-framed value, otherwise NO_REGISTRY_ID."""
     if len(value) < CONFLUENT_FRAME_BYTES or value[0] != 0:
         return NO_REGISTRY_ID
     return value[1] << 24 | value[2] << 16 | value[3] << 8 | value[4]
@@ -181,8 +180,6 @@ class ValueDecoder:
 
 
 class EventDecoder:
-    """Decodes the records of one input topic."""
-
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._decoder = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
         self.schema_names_by_id = self._decoder.schema_names_by_id
@@ -220,6 +217,7 @@ def encode_event(event: Event) -> bytes:
 
 
 def _encode_trailer(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) -> bytes:
+    # \0 and \2 select the branches of the Avro union ["null", Checkpoint].
     return write_long(decided_at_ms) + (b"\0" if checkpoint is None else b"\2" + encode(checkpoint))
 
 
@@ -266,7 +264,7 @@ def encode_record(record: CallRecord) -> bytes:
 
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     """Encode a checkpoint for `epoch-table`, in the schema version of the decision that carries it."""
-    schema = _CHECKPOINT_V1 if checkpoint.continues is None else "checkpoint"
+    schema = _CHECKPOINT_V1 if checkpoint.continues is None else "checkpoint"  # version 1 lacks this field
     return get_frame(schema) + encode_body(schema, checkpoint)
 
 
@@ -304,10 +302,7 @@ class OutputDecoder:
         return self._decisions.slice_before_field("decided_at_ms", value) + b"\0\0"
 
     def peek(self, value: bytes | None) -> SealFields:
-        """Read only a decision's seq and checkpoint, which readers need even for decisions they skip.
-
-        This is ten times faster than a full decode if there is no checkpoint.
-        """
+        """Read only a decision's seq and checkpoint. Without a checkpoint, this is ten times faster than decoding."""
         frame = b"" if value is None else value[:FRAME_BYTES]
         if value is not None and frame in self._known_frames and not all(name in value for name in _CHECKPOINT_MARKERS):
             try:

@@ -78,7 +78,7 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     timestamp_ms = _parse_integer("timestamp_ms", values.pop("timestamp_ms", 0)) if is_offline else 0
     incarnation_omitted = is_offline and event_type in ("result", "compensation") and "incarnation" not in values
     if incarnation_omitted:
-        values["incarnation"] = -1
+        values["incarnation"] = -1  # a placeholder
     values.setdefault("event_id", str(line_index))
     values.setdefault("source", "")
     values.setdefault("occurred_at_ms", timestamp_ms if now_ms is None else now_ms)
@@ -174,7 +174,7 @@ def _parse_field(field: dict[str, Any], values: dict[str, Any]) -> Any:
     name, avro_type = field["name"], field["type"]
     nullable = isinstance(avro_type, list)
     if nullable:
-        avro_type = avro_type[1]
+        avro_type = avro_type[1]  # of ["null", type]
     if name not in values:
         if nullable:
             return None
@@ -203,6 +203,7 @@ def _preview(value: Any) -> str:
 def _parse_enum(name: str, avro_type: dict[str, Any], value: Any) -> StrEnum:
     # Only normalize ASCII, because upper() maps some non-ASCII letters to ASCII ones.
     symbol = value.strip().upper() if isinstance(value, str) and value.isascii() else value
+    # Every enum's last symbol, for decoders only.
     if symbol not in avro_type["symbols"] or symbol == Outcome.UNRECOGNIZED:
         raise LineError(f"{name} is none of {', '.join(avro_type['symbols'][:-1])}, but {_preview(value)}")
     return ENUMS[avro_type["name"]](symbol)

@@ -15,7 +15,7 @@ _WORD = re.compile(r"\w+")
 _SHORT_VALUE_MAX_WORDS = 3
 _MARKUP = re.compile(r"""["'][\w .-]++["']:|\b\w++[:=(]|</?\w++>""")
 """Matches field names, class names and XML tags."""
-_BLOCK_TYPES = {"text", "input_text", "output_text"}
+_BLOCK_TYPES = {"text", "input_text", "output_text"}  # the `type` values of a message's content blocks
 _ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
 
 
@@ -58,6 +58,7 @@ def _iter_strings(value: Any) -> Iterator[str]:
         for part in value:
             yield from _iter_strings(part)
     else:
+        # Strip the notices that the fence has appended for the model, and decode JSON escapes.
         yield _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(str(value)))
 
 

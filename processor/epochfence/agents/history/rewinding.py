@@ -35,7 +35,7 @@ async def fetch_end_bookmark(
     call_log = reader.runtime.log
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a rewind")
-    if head.incarnation is None:
+    if head.incarnation is None:  # the ledger does not exist
         return None
     receipt_ledger = call_log.ledger(ledgers.receipts(reader.agent, conversation))
     receipts = [record.entry for record in await receipt_ledger.read_records(await receipt_ledger.fetch_head())]
@@ -44,6 +44,7 @@ async def fetch_end_bookmark(
     logged = LoggedConversation(
         calls=_collect_model_calls(entries, reader.agent),
         receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
+        # Calls whose effect may exist, and which a model requested.
         effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
@@ -63,8 +64,8 @@ def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], age
         if not isinstance(entry, CallRequested | CallReported) or entry.agent != agent or not entry.metadata:
             continue
         request = RequestView(entry.metadata)
-        if request.path:
-            site_id, tool_call_id, name = request.path[0]
+        if request.path:  # the model's tool calls around this call, outermost first
+            site_id, tool_call_id, name = request.path[0]  # models reuse tool_call_ids, so `site_id` identifies it
             call = LoggedCall(
                 position=record.number,
                 call_id=entry.call_id,

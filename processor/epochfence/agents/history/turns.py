@@ -7,7 +7,7 @@ Calls are tagged with their turn, so that a retry can be told from a new request
   message gets a new id, and an edited one may keep the old one. Digests of the text (`TextTurn`) do that.
 - There is no id, and only the digests are used.
 
-An *exclusive* run supersedes older runs of its conversation, which can then start no more calls.
+A *run* is one invocation of the agent. An *exclusive* one stops older runs of its conversation from starting calls.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -44,7 +44,6 @@ def _warn_unused_exclusive() -> None:
 
 
 def create_exclusive_run(*, exclusive: bool) -> ExclusiveRun | None:
-    """Return a new ExclusiveRun if requested. Raises UsageError if `exclusive` is not a bool."""
     require_type(bool, exclusive=exclusive)
     return ExclusiveRun() if exclusive else None
 
@@ -128,7 +127,7 @@ class Turn:
         turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
         fields = build_turn_metadata(turn_id, is_declared=self.is_declared)
         if not self.is_declared and (text_turn := self.texts()):
-            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()
+            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()  # without the older exchanges
         return fields
 
 

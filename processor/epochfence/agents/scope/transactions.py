@@ -1,8 +1,8 @@
 """The context manager behind `fence.transaction`: a block whose calls are undone together if it fails.
 
-The transaction itself runs on the fence's event loop (`calls.transactions`). This wrapper makes it the current call
-site, and adds notes to the block's exception that say what was undone. If an earlier run already committed the
-transaction, the block is a replay, and exiting it undoes nothing.
+The transaction itself runs on the fence's event loop (`calls.transactions`). This wrapper makes it the current *call
+site* (the context that calls inherit), and adds notes to the block's exception that say what was undone. If an earlier
+run already committed the transaction, the block is a replay (`is_repeated`), and exiting it undoes nothing.
 """
 
 import sys
@@ -32,7 +32,8 @@ _MAX_LISTED_CALLS = 10
 class TransactionBlock:
     """A single-use context manager, sync or async. It may exit in a different thread or task than it entered.
 
-    `call_id` is the transaction's id, set on entry.
+    `call_id` is the transaction's id, set on entry. `covers_reader` says whether the consumer of a generator that
+    yields inside the block is part of the transaction. None means that the application has not declared this.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class TransactionBlock:
     async def _begin(self, parent_site: call_sites.CallSite | None) -> None:
         try:
             if parent_site is None:
-                call_result = await self._transaction.begin(None, None)
+                call_result = await self._transaction.begin(conversation=None, outer=None)
             else:
                 parent_run = None
                 if parent_site.parent_fence is self._fence:
@@ -81,12 +82,12 @@ class TransactionBlock:
                 step, occurrence = parent_site.step.next_transaction_position(self._fence, self._name)
                 call_result = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
-            raise build_no_effect_error(self._label, None, str(error)) from None
+            raise build_no_effect_error(self._label, outcome=None, message=str(error)) from None
         if call_result is not None:
             self._raise_unless_committed(call_result)
 
     def _enter(self, parent_site: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
-        assert self._transaction.outer is not None
+        assert self._transaction.outer is not None  # the transaction's own call, the parent of the block's calls
         self.call_id = self._transaction.outer.call_id
         self._transaction.future_of_block = get_running_future()
         site = call_sites.create_transaction_site(self._fence, self._transaction, parent_site)
@@ -94,8 +95,8 @@ class TransactionBlock:
         block = Block(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
         self._open_block = call_sites.OpenBlock(site, parent_site, block)
         if block.generator is not None and self._covers_reader is None:
-            self._undeclared_scope = UndeclaredScope(self.call_id)
-        self._bridge.unscoped_calls[self] = self._calls_outside
+            self._undeclared_scope = UndeclaredScope(self.call_id)  # counts the consumer's calls, to warn of them
+        self._bridge.unscoped_calls[self] = self._calls_outside  # counts calls outside any step or transaction
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:

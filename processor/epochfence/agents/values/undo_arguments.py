@@ -41,10 +41,7 @@ class ArgumentMismatch(NamedTuple):
 
 
 class UndoArguments(dict[str, Any]):
-    """A dict of arguments that raises PersonNeeded when an unrecoverable value is read.
-
-    The error is also saved in `escalation`, in case the undo catches it.
-    """
+    """Raises PersonNeeded when an unrecoverable value is read. `escalation` keeps it, in case the undo catches it."""
 
     def __init__(self, values: dict[str, Any], mismatches: dict[str, ArgumentMismatch]) -> None:
         super().__init__(values)
@@ -106,7 +103,6 @@ class _FlattenedUndoArguments(FlattenedArguments, UndoArguments):
 def recover_arguments(
     parameters: ToolParameters, stored: StoredArguments
 ) -> tuple[dict[str, Any], dict[str, ArgumentMismatch]]:
-    """Return (restored values, mismatches), both by parameter name."""
     if stored.has_newer_format:
         reason = "a newer version of epochfence has made the call"
         return {}, {"": ArgumentMismatch(MismatchConsequence.ESCALATES, reason)}

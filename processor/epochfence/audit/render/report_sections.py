@@ -82,7 +82,7 @@ def suggest_report_commands(report: Report, log_options: str = "") -> list[Sugge
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
+    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""  # data missing from the log
     range_suffix = format_range_suffix(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
@@ -123,7 +123,7 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     meaning = _format_percentiles("rejected as stale", late.lateness, "max")
     if late.unmeasured:
         meaning += f"; {late.unmeasured:,} not measured, because their epoch ended before the range"
-    yield Figure("late results", late.count, meaning, tile="late results, all rejected")
+    yield Figure("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
 
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
@@ -155,7 +155,6 @@ def _build_count_tables(report: Report) -> Iterator[CountTable]:
 
 
 def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
-
     def build_list(
         title: str,
         caption: str,
@@ -210,7 +209,7 @@ def _describe_late_results(report: Report) -> str:
 def _format_waiting(call: WaitingCall) -> list[str]:
     since = format_timestamp(call.since_ms)
     duration = format_duration(call.for_ms)
-    if call.since_before:
+    if call.since_before:  # the wait may have begun before the report's range
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
 

@@ -1,12 +1,12 @@
 """Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
 The processor writes one decision per input event, computed by a pure function (the *fold*). Each transaction ends with
-a checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. Decisions that no valid
-checkpoint follows are *void*, and are listed but not checked. `prove` is the entry point, and `Proof` is its report.
+a checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. A *run* of consecutive
+decisions is *sealed* if a valid checkpoint ends it. Otherwise it is *void*, and is listed but not checked.
 
-For each decision, it checks that:
+`prove` is the entry point, and `Proof` is its report. For each decision, it checks that:
 
-1. Its `seq` is the next one.
+1. Its `seq` is the partition's next one. (`call_seq` counts per call, from 1. It is 0 if no call is affected.)
 2. It refers to the next record of its input topic (`InputVerifier`).
 3. It satisfies the per-call invariants (`CallInvariantChecker`).
 4. Replaying the input through the fold gives the same decision (`_ReplayChecker`).
@@ -93,8 +93,6 @@ _COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", 
 
 
 class DecisionCounter:
-    """Adds one partition's statistics to `proof`."""
-
     def __init__(self, proof: Proof) -> None:
         self._proof = proof
         self.newest_ms = 0
@@ -115,8 +113,7 @@ class DecisionCounter:
             # A repair has no input record, and so no timestamp.
             return
         if timestamp_ms < self.newest_ms:
-            # Decided out of timestamp order.
-            self._proof.departures += 1
+            self._proof.departures += 1  # decided out of timestamp order
             self._proof.largest_departure_ms = max(self._proof.largest_departure_ms, self.newest_ms - timestamp_ms)
         else:
             self.newest_ms = timestamp_ms
@@ -240,10 +237,7 @@ class CheckpointChecker:
 
 
 class RepairChecker:
-    """Checks REPAIRED decisions, which skip inputs that were deleted before they were decided.
-
-    The skipped range is listed as unverified. Skipping a record that still exists is a finding.
-    """
+    """Checks REPAIRED decisions, which skip inputs deleted before their decision. The gap is listed as unverified."""
 
     def __init__(
         self, partition: int, matcher: InputMatcher, verifier: InputVerifier, reporter: FindingReporter, proof: Proof
@@ -264,13 +258,11 @@ class RepairChecker:
             self._report(FindingKind.REFOLD, logged.offset, decision, "it contains more than a gap", *diff)
 
     def end_transaction(self, next_offsets: list[int]) -> None:
-        """Check the repairs of the transaction against the next offsets in its checkpoint."""
         for logged, decision in self._pending:
             self._check_skipped_records(logged, decision, next_offsets)
         self._pending = []
 
     def _check_skipped_records(self, logged: LoggedDecision, decision: Decision, next_offsets: list[int]) -> None:
-        """Check that a repair starts at the next undecided offset, and list the skipped range as unverified."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(ref)
         inputs = self._matcher.inputs
@@ -285,7 +277,7 @@ class RepairChecker:
             self._report(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
         self._verifier.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
         inputs.skip_deleted(topic_index, end - 1)
-        self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
+        self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}  # the checks left incomplete
         self._proof.unverified.append(
             f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
             f"{end - 1}: these records were deleted before their decision, and their content is unknown"
@@ -391,6 +383,7 @@ class _ReplayChecker:
         self._may_have_ledgers = False
 
     def is_opened_before_range(self, decision: Decision) -> bool:
+        # 1 is a call's first decision.
         if not self.base_seq or decision.call_seq < 2 or decision.call_id in self._calls:
             return False
         return decision.incarnation is None or decision.incarnation < self._first_incarnation
@@ -420,8 +413,10 @@ class _ReplayChecker:
         """Stop replaying the decision's call or ledger, because its input is unavailable."""
         if decision.call_seq:
             self.unreplayable_calls.add_missing_input(decision.call_id, self.state.get_record(decision.call_id))
-        elif is_ledger_decision(decision) and not self._unreplayable_ledgers.apply(decision, 0, is_input_missing=True):
-            self._calls.drop_ledger(to_table_key(decision.call_id))
+        elif is_ledger_decision(decision):
+            can_replay = self._unreplayable_ledgers.apply(decision, first_incarnation=0, is_input_missing=True)
+            if not can_replay:
+                self._calls.drop_ledger(to_table_key(decision.call_id))
 
     def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput) -> None:
         """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
@@ -429,12 +424,12 @@ class _ReplayChecker:
         if not decision.call_seq and is_ledger_decision(decision):
             key = to_table_key(key)
             if not self._unreplayable_ledgers.apply(decision, self._first_ledger_incarnation, is_input_missing=False):
-                return
+                return  # this ledger cannot be replayed
         elif key in self.unreplayable_calls:
             return
         replayed = fold_input.replay(self.state, decision)
         self._proof.refolded += 1
-        self._may_have_ledgers = True
+        self._may_have_ledgers = True  # until then, `drop_all_ledgers` can skip its scan
         if replayed == decision or key in self._diverged:
             return
         self._diverged.add(key)
@@ -445,7 +440,7 @@ class _ReplayChecker:
     def end_transaction(self, checkpoint: Checkpoint, parameters: Parameters, newest_input_ms: int) -> tuple[str, ...]:
         """Commit the replayed state, and return the ids of the calls that expire now."""
         state = self.state
-        # Decisions that could not be replayed also advance stream time.
+        # Decisions that could not be replayed also advance stream time, the clock by which calls expire.
         state.stream_time_ms = max(state.stream_time_ms, min(newest_input_ms, checkpoint.stream_time_ms))
         changes = state.end_transaction(checkpoint.stream_time_ms, parameters)
         self._calls.commit(changes)
@@ -464,7 +459,6 @@ class _ReplayChecker:
 
 
 # ---- final checks of a partition -------------------------------------------------------------------------------------
-# `proof.unverified` describes what could not be checked, and `proof.partly` holds the kinds of check affected.
 
 
 _MAX_SCHEMAS_SHOWN: Final = 3
@@ -476,12 +470,10 @@ class ReplayEnd(NamedTuple):
     partition: int
     seq: int
     chain: Chain
-    base_seq: int
-    """The seq after which verification started; 0 for a complete log."""
+    base_seq: int  # the seq after which verification started; 0 for a complete log
     has_void_tail: bool
-    is_consistent: bool
-    log_start: int
-    """The first offset of `decisions` that still exists."""
+    is_consistent: bool  # no contradiction was found in this partition
+    log_start: int  # the first offset of `decisions` that still exists
 
     @property
     def head(self) -> ChainHead:
@@ -651,7 +643,6 @@ def verify_partitions(
     progress: ProgressCallback = _NO_PROGRESS,
     on_disk: bool = False,
 ) -> None:
-    """Verify some partitions and add the result to `proof`. Raises the errors of `prove`."""
     decoders = build_event_decoders(log.lookup)
     for partition in partitions:
         _PartitionVerifier(log, partition, decoders, proof, on_disk).run(at_rest, progress)
@@ -693,7 +684,7 @@ class _PartitionVerifier:
     def run(self, at_rest: bool, progress: ProgressCallback) -> None:
         bounds = self._bounds
         total_offsets = bounds.high_watermark - bounds.earliest
-        start = self._log.partitions[self._partition].begins_after
+        start = self._log.partitions[self._partition].begins_after  # a checkpoint, if the source omits the log's start
         may_start_mid_log = start is None and bounds.earliest > 0
         head = None
         if start is not None:

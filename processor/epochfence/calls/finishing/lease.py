@@ -47,13 +47,13 @@ class AttemptLease:
     async def acquire_first(self) -> bool:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         attempts = await self._renew(self._duration_ms)
-        return attempts.started_count == 1 and attempts.outcome is None
+        return attempts.started_count == 1 and attempts.outcome is None  # an outcome forbids further attempts
 
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
         requested_at_s = asyncio.get_running_loop().time()
         expires_ms = self._call_log.now_ms() + self._duration_ms
-        self._run.restart_timeout(self._run.tool.longest_ms / 1000)
+        self._run.restart_timeout(self._run.tool.longest_ms / 1000)  # the limit up to which heartbeats can extend it
         attempts = await self._renew(self._duration_ms)
         is_current = attempts.started_count == attempt_number and attempts.outcome is None
         return is_current and self._is_confirmed_in_time(requested_at_s, expires_ms)

@@ -28,8 +28,8 @@ from epochfence.protocol.vocabulary import Cause
 
 
 async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:
-    """Release the lease of an attempt whose process has exited, so that reconciliation starts immediately."""
-    lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms
+    """Release the lease of an attempt whose process has exited, so that the call's recovery starts at once."""
+    lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms  # its request may take effect until then
     ledger = AttemptLedger(call_log, to_call_ref(permit), Attempts())
     await ledger.update(partial(rules.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
 
@@ -44,9 +44,10 @@ async def report_late_outcome(call_log: CallLog, run: Run, tool_result: Awaitabl
         except NoEffect as refusal:
             outcome = refusal
     if run.task is not None:
-        await asyncio.wait([run.task])
+        await asyncio.wait([run.task])  # the attempt's own outcome is logged first
     ref = CallRef(run.call_id, run.incarnation)
-    call = OpenedCall(call_log, run.tool, ref, AttemptLedger(call_log, ref, Attempts()), bool(run.resources))
+    ledger = AttemptLedger(call_log, ref, Attempts())
+    call = OpenedCall(call_log, run.tool, ref, ledger, has_resources=bool(run.resources))
     if isinstance(outcome, bytes):
         await call.send_success(outcome, FinishedBy.LATE_ANSWER)
     elif outcome is not None:
@@ -59,9 +60,10 @@ async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
     await call.ledger.update(partial(rules.mark_refused, attempt_number=1))
     await call.send_refusal(refusal.payload)
     state = await call_log.fetch_state(call.ref.call_id)
-    if isinstance(state, Escalated) and not isinstance(state, Kept):
+    if isinstance(state, Escalated) and not isinstance(state, Kept):  # `Kept`, a subclass, is already resolved
         now_ms = call_log.connection.now_ms()
         event_id = new_id(ReasonCode.LATE_RESULT)
         call_id, source = state.call_id, call_log.source
+        # Only an OPERATOR timeout can start an epoch beyond the call's limit.
         event = Timeout(event_id, call_id, state.epoch, state.incarnation, Cause.OPERATOR, source, now_ms)
         await call_log.connection.append(event)

@@ -70,7 +70,7 @@ def find_opening_record(
 
 async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
     state = await call_log.fetch_state(call_id)
-    if state is None or isinstance(state, Cancelled):
+    if state is None or isinstance(state, Cancelled):  # cancelled before it opened
         return None
     try:
         return (await call_log.fetch_tool_call(call_id, state.incarnation)).occurred_at_ms

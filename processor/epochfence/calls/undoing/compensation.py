@@ -7,7 +7,7 @@
    late result starts a new epoch, whose compensation takes over.
 
 Example: `book_trip` calls `book_hotel` and then times out. The hotel is undone first. The undo of `book_trip` runs
-next, and once more when its request can no longer take effect. Only then is the OK sent.
+next, and once more when its request can no longer take effect. Each of these is a *stage*. Only then is the OK sent.
 
 A successful call cannot be changed, so it is rolled back by compensating a separate *undo call*. Raising `PersonNeeded`
 escalates to an operator. Raising `NoAnswer` ends the attempt without reporting anything.
@@ -106,7 +106,7 @@ class CompensationRunner:
     async def _compensate(self, run: CompensationRun) -> None:
         is_escalated = self._recovery.require_due(run).is_escalated
         if is_escalated and await self._call_log.fetch_undo_refusal(Escalated(run.call_id, *run.token)) is not None:
-            self._recovery.leave_to_operator(run)
+            self._recovery.leave_to_operator(run)  # raises NoAnswer
         if is_undo(run.call_id):
             target = await self._load_successful_target(run)
         else:
@@ -116,12 +116,11 @@ class CompensationRunner:
         await CompensationAttempt(self._services, self._recovery, self._rollbacks, slots, run, tool, target).run()
 
     async def _load_successful_target(self, run: CompensationRun) -> UndoTarget:
-        """Load the successful call that this undo call rolls back. Raises PersonNeeded if it has expired."""
         success = await self._services.rollback.find_undo_target(CallRef(run.call_id, run.token.incarnation))
         if success is None:
             raise PersonNeeded(NotUndoneReason.EXPIRED.value)
         state, call, may_have_nested_calls = success
-        # A FenceGuard compares tokens per call_id, so the undo's token must be higher than the original call's.
+        # A backend's FenceGuard compares tokens per call_id, so the undo's must be higher than the original call's.
         token = FenceToken(state.incarnation, state.epoch + run.token.epoch)
         effect = _build_effect(replace(run, call_id=state.call_id, token=token, evidence=state.payload), call.labels)
         ref = CallRef(state.call_id, state.incarnation)
@@ -129,10 +128,7 @@ class CompensationRunner:
 
 
 async def _load_aborted_target(call_log: CallLog, run: CompensationRun) -> UndoTarget:
-    """Load the aborted call that `run` compensates. Raises PersonNeeded if its ToolCall is deleted or corrupt.
-
-    Only that event shows whether the call saved a previous state, which the undo would have to restore.
-    """
+    """Raises PersonNeeded if the ToolCall is unreadable: only it shows whether there is a saved state to restore."""
     ref = CallRef(run.call_id, run.token.incarnation)
     try:
         call = await call_log.fetch_tool_call(*ref)
@@ -156,7 +152,7 @@ async def _require_current_epoch(recovery: CallRecovery, run: CompensationRun) -
 
 
 class CompensationAttempt:
-    """One attempt of the compensation `run`, which removes the effect of `target`."""
+    """One attempt to remove the effect of `target`. `run` is the dispatched undo; a `local_run` is the tool's run."""
 
     def __init__(
         self,
@@ -185,7 +181,7 @@ class CompensationAttempt:
         """How far the call's deadline was extended while its tool waited for nested undos."""
         self._is_effect_found = False
         self._lookup_count = 0
-        self._next_lookup_ms: int | None = 0
+        self._next_lookup_ms: int | None = 0  # None: no further lookup is scheduled
 
     async def run(self) -> None:
         """Return when the OK may be sent."""
@@ -208,7 +204,7 @@ class CompensationAttempt:
             await self._rollbacks.compensate(self._run.call_id, self._run.arguments)
         elif self._target.may_have_nested_calls and (has_started or is_resumed):
             nested_error = await self._roll_back_nested_calls([] if local_run is None else local_run.nested_call_ids)
-        if has_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
+        if has_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):  # these have no effect of their own
             await self._remove_effect(lease)
         if nested_error is not None:
             # The escalation is recorded in the same ledger, so the lease release must be written first.
@@ -238,13 +234,14 @@ class CompensationAttempt:
     # ---- steps 1 to 3: reconcile, close ledgers, roll back nested calls ----------------------------------------------
 
     async def _reconcile(self) -> Attempts:
-        """Conclude forward recovery and return the final attempt state. Raises NoAnswer if the call is kept."""
+        """Try to recover the result, and return the final attempt state. Raises NoAnswer if the effect is kept."""
         call = self._recovery.require_live_call(self._run)
         timeout_ms, _ = call.timeouts_ms
         ledger = AttemptLedger(self._call_log, self._target.ref, initial_attempts(self._opened_ms(call), timeout_ms))
         if is_undo(self._run.call_id):
             return (await ledger.read()).attempts
-        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, CLAIMS_LABEL in self._target.labels)
+        has_resources = CLAIMS_LABEL in self._target.labels
+        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, has_resources)
         reconciler = Reconciler(self._recovery, self._services.open_calls, opened, self._run, self._target.lineage)
         return await reconciler.reconcile(self._effect)
 
@@ -253,7 +250,7 @@ class CompensationAttempt:
 
         Also copy the saved previous state into the effect. Raises PersonNeeded if that state may have expired.
         """
-        if CLAIMS_LABEL in self._target.labels:
+        if CLAIMS_LABEL in self._target.labels:  # only a call with resources has a start ledger
             start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
             start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
             if start is None and (self._effect.answer is not None or self._may_have_expired()):
@@ -280,7 +277,7 @@ class CompensationAttempt:
         call = self._services.open_calls.calls.get(self._run.call_id)
         # The first attempt may have removed whatever blocked a nested undo. More retries would only repeat the alerts.
         retry_refused = call is None or not call.is_undo_refused or call.undo_failures <= 1
-        parent = RollbackParent(self._target.ref, self._target.lineage, LINEAGE_LABEL in self._target.labels)
+        parent = RollbackParent(self._target.ref, self._target.lineage, is_resumed=LINEAGE_LABEL in self._target.labels)
         executor = self._services.rollback
         nested = await executor.roll_back_nested_calls(parent, local_call_ids, retry_refused=retry_refused)
         is_transaction = parse_call_kind(self._effect.call_id) == relations.TRANSACTION
@@ -294,10 +291,7 @@ class CompensationAttempt:
     # ---- step 4: undo the call's own effect --------------------------------------------------------------------------
 
     async def _remove_effect(self, lease: UndoLease) -> None:
-        """Wait, run lookups and run undo stages until the effect is certain to be removed.
-
-        Raises PersonNeeded if an effect may exist and the tool has no undo.
-        """
+        """Wait, look up and undo until the effect is gone. Raises PersonNeeded if that needs an undo the tool lacks."""
         completed_stage = 0
         while True:
             step = rules.next_step(self._build_inputs(completed_stage))
@@ -369,7 +363,7 @@ class CompensationAttempt:
         """Raise PersonNeeded if undoing a late result could remove the effect of a later identical call."""
         run = self._run
         if self._start_entry is not None or is_undo(run.call_id) or not self._is_caused_by_late_result():
-            return
+            return  # with a start entry, the resource claims detect later calls
         dedup_key = compute_target(self._tool, run.arguments)
         if dedup_key is None:
             return
@@ -382,7 +376,7 @@ class CompensationAttempt:
         # Stop if a newer epoch took over during the reads.
         self._recovery.require_live_call(run)
         for later_id in later_ids:
-            if await self._call_log.may_have_effect(later_id) is not False:
+            if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
                 raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
 
     async def _run_lookup(self) -> None:

@@ -67,7 +67,6 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
 
 def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Settings, str]":
-    """Load the settings if needed, and return them with the log's address."""
     from epochfence.log.discovery import find_log
     from epochfence.settings import load_settings
 
@@ -81,7 +80,6 @@ def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Se
 
 
 def _connect_to_kafka(settings: "Settings", address: str) -> "KafkaConnection":
-    """Connect to a cluster, and retry while its brokers elect a leader. This blocks."""
     from epochfence.clients.connections.kafka import KafkaConnection
     from epochfence.log.kafka.elections import retry_during_election
 

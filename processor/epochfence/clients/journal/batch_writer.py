@@ -33,10 +33,7 @@ class BatchWriter(Generic[Item, Value]):
         self._closing = asyncio.Event()
 
     async def submit(self, item: Item) -> Value:
-        """Wait until the item is written, and return its value or raise the error from `write`.
-
-        If this is cancelled, the item may still be written.
-        """
+        """Return the item's value once written, or raise `write`'s error. If cancelled, it may still be written."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Value] = loop.create_future()
         self._pending.append((item, future))

@@ -95,12 +95,11 @@ def list_decisions(
 
 
 def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
-    """Return the partitions to read. Raises UsageError if `partition` does not exist or conflicts with `key`."""
     if partition is not None and partition >= log.actual_partition_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.actual_partition_count - 1}")
     if key is None:
         return list(range(log.actual_partition_count)) if partition is None else [partition]
-    call_partition = partition_for_key(key, log.partition_count)
+    call_partition = partition_for_key(key, log.partition_count)  # routing ignores partitions that were added later
     if partition not in (None, call_partition):
         raise UsageError(f"the call is in partition {call_partition} of {log.topic}, not in {partition}")
     return [call_partition]

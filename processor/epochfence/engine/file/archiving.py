@@ -50,7 +50,7 @@ def find_open_call_dependencies(
 
 
 def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) -> int:
-    """Return the latest stream time, at most `cutoff_ms`, before which every closed call may expire.
+    """Return the latest stream time (log clock), at most `cutoff_ms`, before which every closed call may expire.
 
     Expiry goes by closing time alone, so any of these also blocks the expiry of all later calls:
     - a closed call whose side effect may still exist, and which needs an operator
@@ -58,7 +58,7 @@ def find_safe_cutoff_ms(log: LogFile, decoder: OutputDecoder, cutoff_ms: int) ->
     - a closed call or ledger that an open call depends on
     """
     limits_ms = [cutoff_ms]
-    condition = "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
+    condition = "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"  # `is_late`: its side effect may still exist
     limits_ms += [dependency.since_ms for dependency in find_open_call_dependencies(log, decoder, cutoff_ms)]
     for partition in range(log.topic_metadata.partition_count):
         for key, value, closed_at_ms in log.query_table(partition, condition, cutoff_ms):
@@ -86,7 +86,7 @@ def truncate_partition(
     with log.transaction():
         if to > log.start_offset("decisions", number):
             last_row = next(log.read_rows("decisions", number, to - 1, to), None)
-            checkpoint = None if last_row is None else decoder.peek(last_row[3]).checkpoint
+            checkpoint = None if last_row is None else decoder.peek(last_row[3]).checkpoint  # [3] is the value
             if (
                 checkpoint is None
                 or checkpoint.chain.decisions.hex() != chain
@@ -98,7 +98,7 @@ def truncate_partition(
             log.drop_before(number, dict(zip(PACKED_TOPICS, ends, strict=True)), is_needed)
             log.set_metadata(archived_checkpoint_key(number), encode_checkpoint(checkpoint).hex())
         log.set_metadata(ARCHIVE_DIRECTORY_KEY, folder)
-    return ArchiveCommandResult(False)
+    return ArchiveCommandResult(has_more=False)
 
 
 def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> ArchiveCommandResult:
@@ -114,7 +114,7 @@ def sweep_retained(log: LogFile, decoder: OutputDecoder, number: int, topic: str
             if count == _SWEEP_BATCH_SIZE:
                 break
         log.delete_retained(topic, number, unneeded_offsets)
-    return ArchiveCommandResult(count == _SWEEP_BATCH_SIZE, start)
+    return ArchiveCommandResult(has_more=count == _SWEEP_BATCH_SIZE, result=start)
 
 
 def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int) -> Callable[[str, Row], bool]:
@@ -129,11 +129,11 @@ def _make_retention_filter(log: LogFile, decoder: OutputDecoder, partition: int)
             return False
         ledger_rows = log.query_table(partition, '"key" = ?', to_table_key("").encode() + key)
         response = parse_ledger_response(decoder.decode_decision(value)) if ledger_rows else None
-        if response is None or response.body is None:
+        if response is None or response.body is None:  # the decision appended no entry
             return False
         ledger = to_ledger_state(decoder.decode_record(ledger_rows[0][1]))
         if needs_only_newest_entry(LEDGER_PREFIX + response.name):
             return response.state.newest_seq == ledger.newest_seq
-        return response.state.incarnation == ledger.incarnation
+        return response.state.incarnation == ledger.incarnation  # false for an expired ledger of the same name
 
     return is_needed

@@ -38,12 +38,12 @@ class CallCounts:
         """By call_id, the newest epoch in which the undo may have failed permanently."""
         self._seen_tools: set[str] = set()
         """Tools that ever had a standing call. They keep being reported, as 0, so that alerts resolve."""
-        self._observe(records, True)
+        self._observe(records, is_restored=True)
 
     def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
         """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
         self._failed_epochs.update(escalated)
-        self._observe(table_changes.changed.values(), False)
+        self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:
             self._tool_by_standing_call.pop(call_id, None)  # a closed call is in no other count
             self._operator_call_ids.discard(call_id)
@@ -52,7 +52,7 @@ class CallCounts:
     def _observe(self, records: Iterable[CallRecord], is_restored: bool) -> None:
         for record in records:
             call_id = record.call_id
-            if record.may_stand or record.has_flagged_effect:
+            if record.may_stand or record.has_flagged_effect:  # standing; a flagged effect can no longer be undone
                 self._tool_by_standing_call[call_id] = record.tool
                 if is_restored:
                     self._failed_epochs[call_id] = record.live_epoch
@@ -61,7 +61,7 @@ class CallCounts:
                     self._seen_tools.add(record.tool)
             elif self._tool_by_standing_call and self._tool_by_standing_call.pop(call_id, None) is not None:
                 self._operator_call_ids.discard(call_id)
-            if record.closed_at_ms is not None and record.closed:
+            if record.closed_at_ms is not None and record.closed:  # the cheap test first
                 if self._failed_epochs:
                     self._failed_epochs.pop(call_id, None)
                 self._remove_closed(call_id)
@@ -81,8 +81,8 @@ class CallCounts:
     def _remove_closed(self, call_id: str) -> None:
         if call_id in self._open_since_ms:
             del self._open_since_ms[call_id]
-        _set_membership(self._unsettled, call_id, False)
-        _set_membership(self._escalated, call_id, False)
+        _set_membership(self._unsettled, call_id, is_member=False)
+        _set_membership(self._escalated, call_id, is_member=False)
 
     @property
     def open(self) -> int:

@@ -59,7 +59,7 @@ class OpenTransactionWatch(threading.Thread):
                 oldest = inspector.find_oldest_producers([(hidden.topic, hidden.partition) for hidden in inputs])
         except (CannotAskError, EpochfenceError) as error:
             for hidden in inputs:
-                self._report(hidden, "", "", unnamed_because=str(error))
+                self._report(hidden, producer_id="", transactional_id="", unnamed_because=str(error))
             return
         for hidden in inputs:
             self._producers[hidden] = None  # its transaction may have just ended

@@ -62,7 +62,6 @@ class FileSchemaLookup:
         self._schemas_by_id: dict[int, str] = {}
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        """Return the schema's JSON text, or None."""
         key = fingerprint_key(fingerprint)
         if key not in self._schemas_by_fingerprint:
             with LogFile(self._path) as log:

@@ -43,8 +43,7 @@ class OpenTransaction(NamedTuple):
     transactional_id: str | None
     """None if no coordinator knows the producer, or this client may not describe the id."""
     since_ms: int
-    timeout_ms: int | None
-    """None without a transactional id."""
+    timeout_ms: int | None  # None without a transactional id
     hanging: bool
     """True if the coordinator considers it finished or does not know it, so it never times out. False if unsure."""
     state: str = ""
@@ -172,12 +171,11 @@ class TransactionInspector:
         return {entry.producer_id: entry.transactional_id for entries in by_broker.values() for entry in entries}
 
     def fetch_max_api_versions(self, broker: int) -> dict[int, int]:
-        """Return the broker's highest supported version for each API key."""
         try:
             api_versions = self._admin.get_broker_version_data(broker).api_versions
         except (self._kafka_error, OSError) as error:
             raise CannotAskError(_summarize_error(error)) from None
-        return {int(key): versions[1] for key, versions in api_versions.items()}
+        return {int(api_key): versions[1] for api_key, versions in api_versions.items()}
 
     def has_coordinator(self) -> bool:
         """False if the cluster says that it has no coordinator for transactions."""

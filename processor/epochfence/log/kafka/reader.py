@@ -72,8 +72,7 @@ class FetchedBatch(NamedTuple):
 
     records: list[CommittedRecord]
     next_offsets: dict[int, int]
-    at_end: set[int]
-    """Partitions that had no more records."""
+    at_end: set[int]  # partitions that had no more records
 
 
 class CommittedReader:

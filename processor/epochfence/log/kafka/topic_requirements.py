@@ -32,7 +32,8 @@ class TopicRequirements:
     @classmethod
     def from_settings(cls, settings: Settings) -> "TopicRequirements":
         """Raises UsageError if `skip_topic_settings` has a name that no topic sets."""
-        valid_names = sorted({name for spec in load_topic_specs().values() for name in spec.topic_config(1)})
+        specs = load_topic_specs().values()
+        valid_names = sorted({name for spec in specs for name in spec.topic_config(replication=1)})
         for name in settings.skip_topic_settings:
             if name not in valid_names:
                 matches = get_close_matches(name, valid_names, n=1)

@@ -6,6 +6,7 @@ covers both a new object and an existing one, which it gets by calling the tool 
 The config's `before` tool reads the old state. If its response matches `before_absent`, the object is new and
 `undo_new` removes it. Otherwise `undo` runs, often as a *write-back* of the old value. For a guessed undo, the trial
 also learns the keys that schemas cannot reveal, such as the server's not-found message and the old value's JSON path.
+Such paths start at a *root*, a key of the `CallValues` dict: `$.arguments`, `$.before` or `$.result`.
 """
 
 import secrets
@@ -140,7 +141,6 @@ class UndoTrial:
             self.learned_keys["undo_only_if"] = conditions
 
     def _find_undo_paths(self, root: str) -> list[str]:
-        """Return the JSON paths in `undo_arguments` that start with `$.<root>`."""
         return [path for path in iter_paths(self.config.undo_arguments) if uses_root(path, root)]
 
     def _drop_lossy_write_back(self, guess: UndoGuess) -> None:
@@ -186,10 +186,7 @@ class UndoTrial:
         return _NotFoundFormat("|".join(sample_by_pattern), list(sample_by_pattern.values()))
 
     async def _read_nonexistent(self, read_request: ToolRequest, name: str) -> _NotFoundFormat | None:
-        """Read with a random value for argument `name`. Return None unless the response can mean "not found".
-
-        Errors have many causes, so one is accepted only if its text resembles a not-found message.
-        """
+        """Read with a random value for argument `name`. Return None for an empty response or an unrelated error."""
         fake_arguments = not_found_patterns.randomize_identifier(read_request.arguments, [name])
         if fake_arguments is None:
             return None
@@ -229,10 +226,7 @@ class UndoTrial:
         return False
 
     async def _learn_before_absent(self, guess: UndoGuess, arguments: Arguments) -> None:
-        """Learn `before_absent` for a guessed undo or, failing that, drop the keys that depend on it.
-
-        Raises UsageError if the guess is unsafe without it.
-        """
+        """Learn `before_absent`, or else drop the keys that need it. Raises UsageError if the guess is then unsafe."""
         if (not_found := await self._detect_not_found_format(arguments)) is not None:
             self.learned_keys["before_absent"] = not_found.pattern
         elif uses_root(guess.arguments, "before"):
@@ -247,19 +241,19 @@ class UndoTrial:
 
     async def _prepare_undo_values(self, arguments: Arguments) -> CallValues:
         """Return the arguments and old state. Raises UsageError if they would not suffice to undo the call."""
-        table = self.config
+        config = self.config
         advice = "so the probe could not undo this call. It changed nothing"
         values = await self._fetch_pre_call_values(arguments)
         try:
-            _, template = undo_plan.select_undo(table, values)
+            _, template = undo_plan.select_undo(config, values)
         except NeedsPersonError as error:
-            suggestion = "one that exists" if table.undo else "one that does not exist"
+            suggestion = "one that exists" if config.undo else "one that does not exist"
             raise UsageError(f"{error}, {advice}. Name another thing: {suggestion}") from None
         for path in iter_paths(template):
-            is_known_before_call = parse_path(path)[0] not in ("result", "item")
+            is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
             if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
                 raise UsageError(f"{path} has no value, {advice}")
-        for key, name in find_dropped_options(self._tools[self._tool_name], table, self._tools):
+        for key, name in find_dropped_options(self._tools[self._tool_name], config, self._tools):
             if name in arguments:
                 raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
         return values
@@ -337,7 +331,7 @@ class UndoTrial:
             raise RefusedCallError(failure)
         values["result"] = response.result
         self._require_only_new_objects(values, state_before, state_after)
-        if "needs_answer" in self.learned_keys:
+        if "needs_answer" in self.learned_keys:  # a regex that the result must match for the undo to run
             text = server_state.get_response_text(response)
             self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
         has_changed = state_after != state_before
@@ -411,7 +405,7 @@ class UndoTrial:
         except NeedsPersonError as error:
             raise WrongUndoError(f"{error}. {self._manual_undo_advice}") from None
         if self.guess is not None and self.config.undo_new and was_absent(self.config, values):
-            # The fence undoes a call without a result twice, so it must recognize the second undo's error.
+            # A call without a result is undone again in case it lands late, so the second undo's error must be known.
             second_undo = self._build_undo_request(values)
             failure = get_undo_error(self.config, await call_tool(self._session, second_undo))
             if failure and looks_like_not_found(failure):
@@ -481,13 +475,9 @@ def _iter_string_variants(value: Any) -> Iterator[Any]:
                 yield value | {name: variant}
 
 
-def _build_undo_only_if(tool: ListedTool, arguments: Arguments, table: ToolConfig) -> dict[str, Any]:
-    """Pin each boolean or enum parameter to the value that was tested.
-
-    Parameters such as `mode` or `overwrite` change what a tool does, so the proof holds only for that value, unless the
-    parameter is forwarded to the undo.
-    """
-    forwarded = {parse_path(path)[1:2] for path in iter_paths(table.templates) if uses_root(path, "arguments")}
+def _build_undo_only_if(tool: ListedTool, arguments: Arguments, config: ToolConfig) -> dict[str, Any]:
+    """Pin each boolean or enum parameter not forwarded to the undo: the proof holds only for the tested value."""
+    forwarded = {parse_path(path)[1:2] for path in iter_paths(config.templates) if uses_root(path, "arguments")}
     conditions = {}
     for name, schema in tool.parameters.items():
         choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
@@ -501,6 +491,6 @@ def _build_undo_only_if(tool: ListedTool, arguments: Arguments, table: ToolConfi
         tested_value = arguments.get(name, default)
         if isinstance(tested_value, str | int):
             can_be_omitted = tested_value == default and name not in tool.input_schema.get("required", [])
-            key = f"{name}?" if can_be_omitted else name
+            key = f"{name}?" if can_be_omitted else name  # with "?", the condition also holds if it is omitted
             conditions[key] = tested_value
     return conditions

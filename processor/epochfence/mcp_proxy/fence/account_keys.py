@@ -74,7 +74,7 @@ class AccountKey(Key):
         return call_ids.for_business_key(self._tool, self._key, str(run_number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:
-        """Return the call id of the key's n-th run in this account."""
+        """Return the call id of the key's n-th run in this account. An undo frees the key for its next run."""
         return self._build_call_id(self._account_name, number)
 
     async def choose(self, calls: CallLog) -> None:
@@ -97,7 +97,7 @@ class AccountKey(Key):
 
     async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
         """Add this account to the key's ledger, and return the latest entry of each other account."""
-        ledger = call_log.ledger(accounts_ledger(self._build_call_id("", 0)))
+        ledger = call_log.ledger(accounts_ledger(self._build_call_id(account="", run_number=0)))
         head = await ledger.append(self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
@@ -120,7 +120,7 @@ class AccountKey(Key):
         """Apply the rules in the module docstring to another account's call."""
         # Digests computed under different `account` settings are not comparable, so assume that they may match.
         may_be_same_account = (
-            other_entry.stable_name == self._ledger_entry.stable_name
+            other_entry.stable_name == self._ledger_entry.stable_name  # a digest that token rotation leaves unchanged
             or other_entry.account_setting != self._ledger_entry.account_setting
         )
         other_body = self._read_body(await _fetch_body(call_log, state))
@@ -137,7 +137,7 @@ class AccountKey(Key):
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
         body = parse_json_object(await _fetch_body(call_log, state))
-        call_environment = body.get("environment", account.environment)
+        call_environment = body.get("environment", account.environment)  # a digest of the client's environment
         if self._ledger_entry.account_setting is None and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
@@ -156,6 +156,6 @@ def find_differing_arguments(current: CallValues, previous: CallValues, schema: 
 
 
 async def _fetch_body(call_log: CallLog, state: CallState) -> bytes | None:
-    if isinstance(state, Cancelled):
+    if isinstance(state, Cancelled):  # cancelled before it opened
         return None
     return (await call_log.fetch_tool_call(state.call_id, state.incarnation)).arguments

@@ -40,8 +40,6 @@ def _is_anonymous(client: _KnownClient) -> bool:
 
 
 class _UndoSession(NamedTuple):
-    """A session, with the config and handshake that it was started from."""
-
     session: Session
     server: ServerConfig
     handshake: Handshake
@@ -62,6 +60,7 @@ class UndoSessionPool:
     def register_client(self, server: ServerConfig, environment: str, handshake: Handshake, session: Session) -> None:
         """Store a new client's credentials, and use its config from now on."""
         self._server = server
+        # Besides `environment`: the digest that releases up to 0.4.0 stored, and that of all variables ("" if unused).
         for digest in (session.account.legacy_environment, session.account.full_environment or None, environment):
             if digest is not None:
                 self._clients.pop(digest, None)
@@ -107,7 +106,7 @@ class UndoSessionPool:
         """Start a server with the client's environment, and initialize it with the client's protocol version."""
         server = create_server(self._server, client.handshake)
         await server.start()
-        session = Session(server, PassThrough(), None)
+        session = Session(server, fence=PassThrough(), write_to_client=None)
         relay_task = self._tasks.spawn(session.relay())
         try:
             async with timeout(_HANDSHAKE_TIMEOUT_S):
@@ -119,7 +118,6 @@ class UndoSessionPool:
         return session
 
     def _evict(self, session: Session) -> "asyncio.Task[None]":
-        """Remove a session from the pool, and return the task that closes it."""
         self._idle_timers.pop(session).cancel()
         self._sessions = {digest: cached for digest, cached in self._sessions.items() if cached.session is not session}
         return self._tasks.spawn(session.close())

@@ -107,7 +107,6 @@ class _SharedConnection:
             return self._connection
 
     async def _dispatch_messages(self, connection: DaemonConnection) -> None:
-        """Route each server message to its request's queue. When the connection closes, wake all pending requests."""
         try:
             async for message in connection.messages():
                 self._has_responded = True
@@ -125,11 +124,7 @@ class _SharedConnection:
                 request.messages.put_nowait(None)
 
     def _find_related_request(self, message: RpcMessage) -> _StreamedRequest | None:
-        """Find the request that a server message belongs to.
-
-        Log messages from a stdio server do not identify one. They are dropped unless exactly one open request wants
-        logs.
-        """
+        """A stdio server's log messages name no request. They are dropped unless exactly one request wants logs."""
         if has_request_reference(message):
             return self._open_requests.find_related(message)
         subscribers = [request for request in self._open_requests if request.wants_logs]
@@ -264,7 +259,6 @@ class SessionlessHandler:
         return self._connection_by_user[user]
 
     async def _sweep(self) -> None:
-        """Periodically close idle connections, until no connections remain."""
         while self._connection_by_user:
             await asyncio.sleep(_SWEEP_INTERVAL_S)
             for user, connection in list(self._connection_by_user.items()):
@@ -339,7 +333,6 @@ async def _wait_for_first_message(messages: AsyncIterator[RpcMessage | None], re
 async def _encode_sse_stream(
     first: RpcMessage | None, remaining: AsyncGenerator[RpcMessage | None, None]
 ) -> AsyncIterator[bytes]:
-    """Yield an SSE event for each message and a keep-alive ping for each None."""
     async with aclosing(remaining):
         yield _PING if first is None else encode_sse_event(first)
         async for message in remaining:

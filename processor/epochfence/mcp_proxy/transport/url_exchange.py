@@ -78,7 +78,6 @@ class _MaskingClient(httpx2.AsyncClient):
     """An HTTP client that hides lone surrogates from the SDK but keeps them on the wire (see `invalid_unicode`)."""
 
     def build_request(self, *args: Any, **kwargs: Any) -> httpx2.Request:
-        """Build a request, restoring masked surrogates in its JSON body."""
         message = kwargs.pop("json", None)
         if message is None:
             return super().build_request(*args, **kwargs)
@@ -136,7 +135,6 @@ class HttpCredentials:
                 self.login.add_pending_scopes(parse_missing_scopes(response.headers.get("www-authenticate", "")))
 
     def format_sign_in_hint(self) -> str:
-        """Return instructions for the user after an authentication failure."""
         if self.forwarded_token is not None:
             user = self._user if self.forwarded_token.authorization else "the user"
             return f"{user} must sign in, in their MCP client"
@@ -162,7 +160,6 @@ async def _reset_exchange_status(request: httpx2.Request) -> None:
 
 
 async def _record_response(response: httpx2.Response) -> None:
-    """Record the status and headers in the current exchange, and reject an oversized body."""
     if response.request.method == "POST" and (exchange := CURRENT_EXCHANGE.get()) is not None:
         exchange.status = response.status_code
         exchange.headers = response.headers

@@ -71,18 +71,18 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     admin = open_admin(settings, bootstrap)
     # Called for validation only: an invalid setting should raise rather than become a finding.
     TopicRequirements.from_settings(settings)
-    has_coordinators = check_requirements(admin, settings, bootstrap, report)
+    can_check_group = check_requirements(admin, settings, bootstrap, report)
     meets_requirements = report.is_healthy
-    resource_types = (TOPIC, GROUP) if has_coordinators else (TOPIC,)
+    resource_types = (TOPIC, GROUP) if can_check_group else (TOPIC,)
     cluster_health.require_acls(admin, "operator", settings.topic_prefix, resource_types)
     cluster_health.check_cluster(admin, settings, bootstrap, report)
     report.add(_check_schema_registry(settings))
-    if not has_coordinators:
+    if not can_check_group:
         return report
     try:
         config = reader_config(settings, bootstrap)
         topic_metadata = fetch_topic_metadata(admin, config, settings.topic_prefix, reject_copy=True)
-    except LogError as error:
+    except LogError as error:  # `decisions` is a copy of another topic
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
         return report
     except UsageError:
@@ -110,7 +110,7 @@ def _check_processing(
     inputs = cluster_health.list_input_partitions(topic_metadata.partition_count, prefix)
     topic_partitions = cluster_health.list_call_partitions(topic_metadata.partition_count, prefix)
     interval_s = SAMPLE_INTERVAL_S + settings.commit_interval_ms / 1000
-    offsets_config = group_offsets_config(settings, bootstrap, stable=False)
+    offsets_config = group_offsets_config(settings, bootstrap, stable=False)  # do not wait for open transactions
     before = fetch_input_offsets(admin, offsets_config, inputs)
     open_before, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, topic_partitions)
     time.sleep(interval_s)

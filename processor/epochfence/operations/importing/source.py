@@ -31,10 +31,7 @@ _MAX_OFFSET = 1 << 62
 
 
 class ImportSource:
-    """A complete, verified export.
-
-    Raises UsageError if `directory` is not a full export with the topic prefix `prefix`, or LogError if it is corrupt.
-    """
+    """A verified export. Raises UsageError if it is partial or has another topic prefix, or LogError if corrupt."""
 
     def __init__(self, directory: Path, prefix: str, progress: ProgressCallback) -> None:
         self.manifest = read_manifest(directory)
@@ -56,6 +53,7 @@ class ImportSource:
         )
         if proof.contradiction is not None:
             raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
+        # Decisions that were archived without their bodies cannot be fully verified, but may be imported.
         self._require_complete(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
         self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
         self.call_count = proof.counts["calls"]
@@ -149,6 +147,7 @@ def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicFacts) -> C
     return replace(
         checkpoint,
         inputs=tuple(position._replace(topic_id=topic_id) for position, topic_id in inputs),
+        # Keep the suffix, which names the rules version.
         decisions_topic_id=target_metadata.decisions_topic_id + checkpoint.decisions_topic_id.removeprefix(old_id),
     )
 

@@ -1,4 +1,4 @@
-"""Helpers shared by both publishers: ACL checks, schema registration, size limits and write errors."""
+"""ACL checks, schema registration, size limits and write errors for the topics that `epochfence publish` writes."""
 
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -27,7 +27,6 @@ _REGISTER_TIMEOUT_MS = 60_000
 
 
 def require_publisher_acls(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
-    """Raise AccessError if this client lacks a required `publisher` ACL, ignoring `unused_topics`."""
     unused = {topic_name(prefix, name) for name in unused_topics}
     missing = find_missing_acls(admin, "publisher", prefix, (TOPIC,))
     required = [acl for acl in missing if acl.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
@@ -43,7 +42,6 @@ def register_schema(settings: Settings, topic: str, schema_text: str, should_sto
 
 
 def get_max_record_bytes(max_message_bytes: int | None) -> int:
-    """Return the record size limit for a topic's max.message.bytes, which is None if unknown."""
     return min(max_message_bytes or _DEFAULT_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES) - _FRAMING_BYTES
 
 

@@ -12,8 +12,8 @@ rolled back. Each reference is a *hold*. Holds are entries in the call's ledger,
 
 Releases are appended with an expected entry count (compare-and-set), so a new hold cannot slip in before the last one.
 
-Version 0.3.0 may share the ledger. It reads `conversation` and `outer` from each entry and honours `withheld`, but
-never writes releases.
+Version 0.3.0 may share the ledger. It reads `conversation` and `outer` (the holder's call_id) from each entry and
+honours `withheld`, but never writes releases.
 """
 
 from collections.abc import Iterable
@@ -83,18 +83,17 @@ HoldsEntry = RepeatRequest | HoldRelease | ForcedUndo | LegacyWithheldMark
 
 def _parse_entry(fields: Fields) -> HoldsEntry:
     if "release" in fields:
-        return HoldRelease(Holder(*fields["release"]), fields["group"], "withheld" in fields)
+        return HoldRelease(Holder(*fields["release"]), fields["group"], is_last="withheld" in fields)
     if "override" in fields:
         return ForcedUndo()
     if "withheld" in fields:
         return LegacyWithheldMark()
     if fields["outer"] is None:
-        return RepeatRequest(fields["conversation"], None)
+        return RepeatRequest(fields["conversation"], holder=None)
     return RepeatRequest(fields["conversation"], Holder(fields["outer"], fields.get("lineage")))
 
 
 def ledger(call_ref: CallRef) -> Ledger[HoldsEntry]:
-    """Return the ledger that stores the call's holds."""
     return Ledger(f"shared/{call_ref}", _parse_entry, is_needed_for_undo=True)
 
 
@@ -108,7 +107,7 @@ def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
 
 @dataclass(frozen=True, slots=True)
 class LastReleased(MappedEntry):
-    """A call whose last hold a rollback is about to release. `result_seq` is as in `NestedCallEntry`."""
+    """A call whose last hold a rollback is about to release. `result_seq` locates the decision with its result."""
 
     call_id: Annotated[str, JsonKey("call")]
     tool: str

@@ -177,7 +177,7 @@ def _require_fence_opens(tool: FencedTool) -> None:
     """Validate the tool as `Fence.open` would."""
     try:
         collect_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
-        build_runtime_tools(tool, "")
+        build_runtime_tools(tool, agent_prefix="")
     except (UsageError, NoBodyError) as error:
         raise CheckFailedError(f"Fence.open would refuse the tool: {error}") from error
 
