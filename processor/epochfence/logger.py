@@ -42,7 +42,6 @@ def _is_configured() -> bool:
 
 
 def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
-    """Write the event to the standard `logging` module, formatted as logfmt."""
     logger = logging.getLogger("epochfence")
     level = logging.ERROR if method == "exception" else logging.getLevelNamesMapping()[method.upper()]
     if logger.isEnabledFor(level):
@@ -99,7 +98,6 @@ class Throttle:
         self.reset()
 
     def reset(self) -> None:
-        """Allow the next message immediately."""
         self._last_logged_s = -math.inf
 
     def allow(self) -> bool:

@@ -4,7 +4,8 @@ A call is *abandoned* once its caller will no longer receive the result, e.g. wh
 The booking may still succeed, so the enclosing transaction is notified, and a step with `on_cancel="undo"` aborts the
 call. Neither happens while another caller is waiting for the same key.
 
-`Started` is the runtime's handle of a running call, and `Ended` is its result.
+`Started` is the runtime's handle of a running call, and `Ended` is its result. A `CallSite` describes the enclosing
+blocks: steps (`fence.step`), and transactions, whose calls are rolled back together.
 """
 
 from functools import partial
@@ -38,7 +39,7 @@ class CallWaiter:
         self._bridge = bridge
         self._key_id = key_id
         self._is_direct = is_direct
-        self._abort_callbacks = None if site is None else site.abort_callbacks
+        self._abort_callbacks = None if site is None else site.abort_callbacks  # set only with on_cancel="undo"
         self._transaction = transaction
         self._transaction_entry: NestedCall | None = None
         self._thread_future = None if transaction is None else get_thread_future()
@@ -83,7 +84,7 @@ class CallWaiter:
             if not started.task.done():
                 self._abandon_in_transaction()
             if self._transaction_entry is not None and self.tracker is not None and self.tracker.has_lost_waiter():
-                self._transaction_entry.is_left_running = True
+                self._transaction_entry.is_left_running = True  # the block no longer awaits the caller's task or thread
             if self._transaction is not None:
                 self._transaction.checks_of_callers.discard(self._abandon_if_waiter_cancelled)
                 self._abandon_if_waiter_cancelled()
@@ -114,7 +115,7 @@ class CallWaiter:
 
     def _abort(self) -> None:
         if self.runtime_call is not None and not self._has_other_callers:
-            self._bridge.runtime.take_back_later(self.runtime_call)
+            self._bridge.runtime.take_back_later(self.runtime_call)  # rolls it back in the background
 
     def _abandon_if_waiter_cancelled(self) -> None:
         """Abandon the call if its thread is no longer awaited, e.g. after `wait_for(to_thread(f))` timed out."""
@@ -131,7 +132,7 @@ class CallWaiter:
         self._transaction_entry = None
         if self._transaction is None or entry is None or self._has_other_callers:
             return
-        self._transaction.abandon(entry, may_be_repeated=self._is_direct)
+        self._transaction.abandon(entry, may_be_repeated=self._is_direct)  # if so, roll back only at its end
 
     @property
     def _has_other_callers(self) -> bool:

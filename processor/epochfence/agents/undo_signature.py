@@ -104,10 +104,7 @@ def _rules_out_undo(annotation: Any) -> bool:
 
 
 def _may_accept_undo(callback: object, function: FunctionType, name: str) -> bool:
-    """Return whether the callback may work despite its annotation.
-
-    It may if a decorator could convert the argument, the parameter is unused, or it or a helper reads `Undo` fields.
-    """
+    """Whether a decorator could convert the argument, it is unused, or the callback or a helper reads Undo fields."""
     if hasattr(function, "__wrapped__") or not _may_use_parameter(function, name):
         return True
     names = function.__code__.co_names

@@ -132,8 +132,6 @@ def last_writer_wins(
 
 
 class _PartitionSimulation:
-    """Simulates one partition and adds the differences to `result`."""
-
     def __init__(self, partition: int, result: LastWriterWins, call_id: str | None) -> None:
         self._partition = partition
         self._result = result
@@ -150,13 +148,12 @@ class _PartitionSimulation:
         self._compare_final_states()
 
     def _apply(self, decided: Decided) -> None:
-        """Feed the event to the naive planner, and track the call's real outcome."""
         decision = decided.decision
         call_id = decided.decision.call_id
-        if decision.is_question or is_ledger_decision(decision):
+        if decision.is_question or is_ledger_decision(decision):  # a state query, or the clients' bookkeeping
             return
         self._result.decisions += 1
-        if decision.event is EventType.NONE:
+        if decision.event is EventType.NONE:  # no event could be decoded
             return
         if self._last_writer.apply(call_id, decision.event, decision.outcome).ghost:
             self._record_ghost_write(decided)

@@ -3,6 +3,7 @@
 A call cannot be replayed if one of its inputs was deleted, or if it opened before the verified range. The verifier
 skips it until the processor would have expired it, `retention_ms` after it closed. From then on its id can be reused by
 a call that must be replayed. So this module infers from the logged decisions when each call closes and expires.
+A late effect makes a committed call `unsettled`. It closes again when a SETTLE decision confirms that effect's undo.
 """
 
 from collections import deque
@@ -79,7 +80,6 @@ class UnreplayableCalls:
                 self._expiry_queue.append((record.closed_at_ms, call_id))
 
     def add_opened_before(self, call_id: str) -> None:
-        """Track a call that opened before the verified range."""
         if call_id in self._calls:
             return
         self.opened_before_count += 1
@@ -93,7 +93,7 @@ class UnreplayableCalls:
         call = self._calls.get(decision.call_id)
         if call is None or not call.is_expiry_unknown:
             return
-        if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:
+        if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:  # 1: a new call has reused the id
             del self._calls[decision.call_id]
             self._changed_ids = [call_id for call_id in self._changed_ids if call_id != decision.call_id]
 

@@ -52,8 +52,6 @@ _SCRAM_ITERATIONS = 4096
 
 
 class BrokerSecurity:
-    """Manages the certificate and credentials in a broker's `directory`."""
-
     def __init__(self, directory: Path) -> None:
         self.clients_directory = directory / CLIENTS
         self._certificate = directory / CERTIFICATE
@@ -62,10 +60,7 @@ class BrokerSecurity:
         self._secrets_directory = self._keystore.parent
 
     def ensure_certificate(self, java_binary: str) -> None:
-        """Create the broker's key and certificate, unless the existing one is valid for another month.
-
-        Runs keytool as a Java module, because its executable may not be on the PATH.
-        """
+        """Create the broker's key and certificate, unless the existing one is valid for another month."""
         if self._keystore.exists() and _read_expiry_s(self._certificate) - time.time() > _RENEWAL_MARGIN_S:
             return
         for directory in (self._secrets_directory, self.clients_directory):
@@ -73,7 +68,7 @@ class BrokerSecurity:
             directory.chmod(0o700)
         self._keystore.unlink(missing_ok=True)
         replace_file(self._password_file, secrets.token_hex(16), private=True)
-        command = [java_binary, "-m", "java.base/sun.security.tools.keytool.Main"]
+        command = [java_binary, "-m", "java.base/sun.security.tools.keytool.Main"]  # keytool may not be on the PATH
         keystore_args = ["-alias", "broker", "-keystore", str(self._keystore)]
         keystore_args += ["-storepass:file", str(self._password_file)]
         generate_args = ["-genkeypair", "-storetype", "PKCS12", "-keyalg", "EC", "-groupname", "secp256r1"]

@@ -4,7 +4,7 @@ Replicas coordinate through one ledger (an append-only list in the log) per call
 
 1. One replica takes a lease, sends the alert and marks it as sent.
 2. The others wait for that mark. If sending fails or the lease expires, another replica takes over.
-3. A replica ignores entries from before it started, so that a restart without a journal reports every open alert.
+3. A replica ignores entries from before it started, so that a restart without saved state reports every open alert.
 
 A duplicate is better than a lost alert, so a replica that cannot reach the ledger sends anyway.
 """
@@ -102,7 +102,7 @@ class AlertDeduplicator:
         call_alerts = replica_coordination.alert_ledger(CallRef(decision.call_id, decision.incarnation or 0))
         name = f"{call_alerts.name}/{fingerprint_callback(self._callback)}"
         ledger = self._call_log.ledger(replace(call_alerts, name=name))
-        alert = AlertDelivery(decision.seq)
+        alert = AlertDelivery(decision.seq)  # `seq` orders the call's alerts
         action = await self._claim(ledger, alert)
         if action is not AlertAction.SEND:
             return action is AlertAction.SKIP
@@ -119,8 +119,8 @@ class AlertDeduplicator:
         """Try to take the lease by compare-and-set. Decide again whenever another replica appends first."""
         with suppress(EpochfenceError, TimeoutError):
             async with timeout(_LEDGER_TIMEOUT_S):
-                head = await ledger.fetch_head()
-                while head is not None and not head.accepted and not head.closed:
+                head = await ledger.fetch_head()  # None if the log does not support ledgers
+                while head is not None and not head.accepted and not head.closed:  # accepted: our append won
                     newest = await ledger.read_newest_record(head)
                     action = choose_alert_action(alert, newest, self._started_ms, head.now_ms)
                     if action is not AlertAction.SEND:

@@ -2,7 +2,8 @@
 
 An open call (`Permit`) is simply cancelled. A finishing call (`in_doubt="finish"`) may have timed out and still be
 waiting for a late result. The abort then races that result, and the first write to the call's attempt ledger wins. If
-the result wins, the call is *kept*: it counts as a success and must be rolled back like one.
+the result wins, the call is *kept*: it counts as a success and must be rolled back like one. A call is *settled* once
+neither its tool nor its undo has work left.
 """
 
 import asyncio
@@ -28,10 +29,11 @@ async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> C
         attempts = await ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
         if attempts.outcome is AttemptOutcome.KEPT:
             return await _wait_until_kept(call_log, call.call_id)
+        # A timed-out call is `Compensating` even while it only waits. Cancelling it takes one more epoch.
         if was_in_doubt and isinstance(state, Compensating) and state.epoch < call.max_epochs:
             return await _cancel_live_epoch(call_log, state)
     if isinstance(state, Permit):
-        return require_known(await call_log.planner.cancel(call.call_id))
+        return require_known(await call_log.planner.cancel(call.call_id))  # raises if the log does not respond
     return state
 
 

@@ -10,6 +10,9 @@ log, waits for its undo, then opens run 1 and books. `repetition_rules` makes th
 A run is open (`Permit`) until it succeeds (`Committed`), fails without effect (`Failed`) or is aborted. An aborted run
 is being undone (`Compensating`), undone (`Compensated`) or left to an operator (`Escalated`). A *finishing* call
 (`in_doubt="finish"`) is instead completed by lookup or retry. `request.outer` is the parent of a nested call.
+
+A run is *settled* once neither its tool nor its undo has work left. Its id comes from an `Identity`: either from a key
+(`is_key`; a *business key* unless it names a transaction), from the agent step that makes the call, or at random.
 """
 
 import asyncio
@@ -71,7 +74,6 @@ from epochfence.protocol.conventions.relations import TRANSACTION, to_undo_id
 from epochfence.protocol.events import ToolCall
 
 _MAX_RUNS = 1_000
-"""The maximum number of runs that one request iterates over."""
 
 
 class _OpenResponse(NamedTuple):
@@ -109,7 +111,7 @@ class Call:
         self._call_log = services.call_log
         self._on_open = on_open
         self._admission = EarlierCallWait(services, request)
-        self._prerequisites = Prerequisites(services, request, self._admission)
+        self._prerequisites = Prerequisites(services, request, self._admission)  # ledger work before the tool starts
         self._history: CallHistory | None = None
         """A subscription to the current run's decisions."""
         self._followed_call_id: str | None = None
@@ -155,7 +157,7 @@ class Call:
                 if action is not RunAction.RETURN_OUTCOME and not self.is_cancelled:
                     await self._select_next_run(action, completed)
                     continue
-                call_result = Ended(await self._resolve_outcome(completed), None)
+                call_result = Ended(await self._resolve_outcome(completed), run=None)
                 self._record_permanent_failure(completed)
 
             # 5. Record what the caller receives, so that later changes can be reported to its conversation.
@@ -178,7 +180,7 @@ class Call:
         """Let a finishing call continue without its cancelled caller. A later duplicate request gets its result."""
         if self._retry_loop is not None and self.call_id is not None:
             self._retry_loop.stop_retrying()
-            self._services.spawn(self._append_to_conversation(self._build_awaited_entry(self.call_id)))
+            self._services.spawn(self._append_to_conversation(self._build_unreported_entry(self.call_id)))
 
     def stop_waiting(self) -> None:
         """Make the request return now and leave its finishing call in progress, as at `max_timeout`."""
@@ -204,7 +206,7 @@ class Call:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._run_number)
                 if free_resources is None:
-                    free_resources = await self._admission.admit(call_id, NO_WAIT)
+                    free_resources = await self._admission.admit(call_id, NO_WAIT)  # None while blocked
                 has_parent_ended = self.request.outer is not None and self.request.outer.rejects_nested_calls
                 self._stop_watching()
                 if free_resources is None or has_parent_ended:
@@ -227,8 +229,7 @@ class Call:
         return None if state is None else _OpenResponse(state)
 
     async def _send_tool_call(self, call_id: str, free_resources: list[FreeResource]) -> _OpenResponse:
-        """Send the run's ToolCall and request the start right."""
-        if self.request.last_arguments is not None:
+        if self.request.last_arguments is not None:  # recomputes them, now that nothing blocks the call
             self.request.arguments = await self.request.last_arguments()
         idempotency_key = None
         if self._run_number and self._prerequisites.has_business_key:
@@ -253,12 +254,12 @@ class Call:
         loop = asyncio.get_running_loop()
         sent_s = loop.time()
         try:
-            state = require_known(await driver.open(event, None, idempotent=False))
+            state = require_known(await driver.open(event, function=None, idempotent=False))
         except CallConflictError as error:
             if error.standing is None:
                 raise
             return _OpenResponse(require_known(error.standing))  # the state of the call that has this id
-        if not isinstance(state, Permit) or not driver.has_started:
+        if not isinstance(state, Permit) or not driver.has_started:  # `has_started`: it won the start right
             return _OpenResponse(state, event)
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
         return _OpenResponse(state, event, resources, is_delayed)
@@ -283,7 +284,7 @@ class Call:
         if self.is_cancelled:
             raise asyncio.CancelledError
         state = await self._wait_for_state(response.state.call_id, _is_settled_or_escalated)
-        _, undo = await self._call_log.fetch_with_undo(state)
+        _, undo = await self._call_log.fetch_with_undo(state)  # a success is rolled back by a separate undo call
         final_state = state if undo is None else await self._wait_for_state(undo.call_id, _is_settled_or_escalated)
         if state is None or not has_no_effect(final_state):
             self.conflict.log_warning(self.request.tool.name)
@@ -347,7 +348,6 @@ class Call:
         return self._create_runner(state, event)
 
     def _create_runner(self, state: OpenedState, event: ToolCall) -> SingleAttempt | RetryLoop:
-        """Return a `RetryLoop` for a finishing call, otherwise a `SingleAttempt`."""
         assert self._history is not None, "the run is watched"
         request = self.request
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
@@ -572,10 +572,7 @@ class Call:
         self._prerequisites.reset_for_run(self._identity, self._run_number, outcome.call_id if is_undone else None)
 
     async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
-        """Pass a failed run's idempotency key to the next run where needed (see `used_keys`).
-
-        Only the key's newest run does this. An older one was undone or has already passed it on.
-        """
+        """Pass on a failed run's idempotency key (see `used_keys`). An older run was undone, or has already done so."""
         if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
             return
         if await fetch_newest_run(self._call_log, self._identity.first_id) <= self._run_number:
@@ -598,11 +595,11 @@ class Call:
         is_aborted = not isinstance(outcome, Committed | Failed)
         may_appear_unreported = call_result.run is None or isinstance(outcome, KeptAnswer | Kept)
         if not repetition_rules.is_final(outcome):
-            await self._append_to_conversation(self._build_awaited_entry(outcome.call_id, outcome))
+            await self._append_to_conversation(self._build_unreported_entry(outcome.call_id, outcome))
         elif may_appear_unreported and not self.is_cancelled and (is_aborted or self.request.tool.finishes):
             await self._append_to_conversation(CallReported(outcome.call_id, self._services.agent, self.request.note))
 
-    def _build_awaited_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
+    def _build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
         parent_id = None if request.outer is None else request.outer.lineage.call_id
@@ -620,7 +617,7 @@ class Call:
     async def _append_to_conversation(self, entry: CallUnreported | CallReported) -> None:
         if self.request.conversation is not None:
             conversation = self._call_log.ledger(ledgers.conversation(self.request.conversation))
-            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
+            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)  # while a request can still land
 
 
 def _is_opened(state: CallState | None) -> bool:

@@ -13,7 +13,8 @@ For example, replica A dies during a booking with a 30 s timeout. At 32 s replic
 and runs its undo.
 
 Raising `NoAnswer` ends an undo attempt without reporting success or failure. A *finishing* call (`in_doubt="finish"`)
-is completed by lookup or retry instead of being undone.
+is completed by lookup or retry instead of being undone. `call.needs_epoch` means that a late result arrived after the
+last epoch, and `call.awaits_epoch` that an extra epoch would also help, because the result can be undone or kept.
 """
 
 import asyncio
@@ -128,7 +129,7 @@ class CallRecovery(RecoveryPolicy):
         return await self._alerts.deliver(cause, send)
 
     def is_local(self, call_id: str) -> bool:
-        """Return whether this process made the call or has adopted it."""
+        """Return whether this process runs the call, has a task waiting on it (`followed`), or has adopted it."""
         return call_id in self._open_calls.runs or call_id in self._open_calls.followed or call_id in self._adopted_ids
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
@@ -138,6 +139,7 @@ class CallRecovery(RecoveryPolicy):
     # ---- consuming decisions -----------------------------------------------------------------------------------------
 
     def tool_prefix(self) -> str:
+        """Return the prefix of this agent's tool names. The reader may skip decisions about other tools."""
         return self._agent if all(name.startswith(self._agent) for name in self._open_calls.tools) else ""
 
     async def wait_until_current(self) -> None:
@@ -171,10 +173,7 @@ class CallRecovery(RecoveryPolicy):
             self._sweep_task = self.compensator.spawn(self._sweep_loop(), delays_end=False)
 
     def apply(self, committed: CommittedDecision) -> None:
-        """Apply a decision to the open calls.
-
-        If a failed undo has used up the call's epochs, keep retrying it locally, unless retrying cannot help.
-        """
+        """Update the open calls. If a failed undo has used up the epochs, keep retrying it locally if that can help."""
         for observe in self.observers:
             observe(committed.decision)
         self._skipped_calls.apply(committed)
@@ -194,7 +193,6 @@ class CallRecovery(RecoveryPolicy):
             self._adopted_ids.discard(decision.call_id)
 
     def on_start(self, unhandled: list[OpenDispatch]) -> None:
-        """Warn about this agent's pending undos that have no registered tool."""
         unhandled_undos = [dispatch for dispatch in unhandled if belongs_to_agent(dispatch.tool, self._agent)]
         if unhandled_undos:
             log.warning(
@@ -227,7 +225,7 @@ class CallRecovery(RecoveryPolicy):
             return
         candidates = [call for call in self._open_calls if self._may_never_have_started(call)]
         for call in candidates:
-            call.opening = None  # check each call only once
+            call.opening = None  # drop its opening decision, so that each call is checked only once
         await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
@@ -247,7 +245,7 @@ class CallRecovery(RecoveryPolicy):
             return call.awaits_epoch
         if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
             return False
-        if call.runner not in (self._call_log.source, NO_RUNNER):
+        if call.runner not in (self._call_log.source, NO_RUNNER):  # the call names another program as its runner
             return False
         timeout_ms = 0 if call.runner == NO_RUNNER else call.timeout_ms  # undo calls and rollbacks run no tool
         overdue_at_ms = (call.opened_at_ms or 0) + timeout_ms + OVERDUE_GRACE_MS
@@ -274,7 +272,7 @@ class CallRecovery(RecoveryPolicy):
         A call that an operator kept stays escalated, since the late result probably reports that same effect.
         `needs_epoch` is cleared only after the log responds, so an outage merely delays the request.
         """
-        late_decision = call.reopened_by if call.undo_decision is None else None
+        late_decision = call.reopened_by if call.undo_decision is None else None  # the decision on the late result
         may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
         if not call.needs_epoch or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
@@ -283,7 +281,7 @@ class CallRecovery(RecoveryPolicy):
             return
         token = call.token
         await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.is_finishing else "")
-        if call.token == token:
+        if call.token == token:  # still the same (incarnation, epoch)
             call.needs_epoch = False
 
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
@@ -317,7 +315,7 @@ class CallRecovery(RecoveryPolicy):
         attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
         # An empty ledger means that the process died during the first attempt.
         if not entry_count:
-            await set_undo_barrier(self._call_log, ref)
+            await set_undo_barrier(self._call_log, ref)  # keeps 0.3.0 replicas from undoing the call
         if attempts.outcome is not None:
             return 0
         active_until_ms = max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms))
@@ -423,7 +421,6 @@ class CallRecovery(RecoveryPolicy):
         return call_id in self._deferred_ids
 
     async def close(self) -> None:
-        """Stop the sweep, and warn about deferred undos."""
         await cancel_and_wait([] if self._sweep_task is None else [self._sweep_task])
         await self._skipped_calls.close()
         deferred_ids = [call.call_id for call in self._open_calls if call.call_id in self._deferred_ids]

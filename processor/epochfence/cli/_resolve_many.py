@@ -73,7 +73,7 @@ async def resolve_many(
         window = call_filter.time_range
         unresolved = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
         if call_filter.tool is not None and not unresolved:
-            require_tool(call_filter.tool, (), *log_args)
+            require_tool(call_filter.tool, (), *log_args)  # raises if the log has no such tool
         selection = select_calls(open_live_log(*log_args), unresolved, call_filter, review_token)
         records = [call.record for call in selection.calls]
         tools_without_undo = set[str]()
@@ -197,7 +197,7 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
 def _report_totals(
     resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
 ) -> None:
-    """Report how many calls reached the target state. If any did not, explain why and exit with 1."""
+    """Print the totals. If any call missed the target state, explain why and exit with 1."""
     notify(f"{resolved.closed:,} of {resolved.selected:,} calls are {target_state}")
     if resolved.flagged:
         notify(format_manual_undo_advice(resolved.flagged))
@@ -298,10 +298,7 @@ def _print_calls(
 
 
 def _describe_effects(summaries: Sequence[Story]) -> Iterator[str]:
-    """Yield warnings for --done about calls that had, or may have had, a side effect.
-
-    This needs the call summaries, because a `CallRecord` does not distinguish a late success from a late error.
-    """
+    """Warn --done users of possible effects. Unlike a `CallRecord`, a summary tells a late success from an error."""
     succeeded = sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries)
     if succeeded:
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"

@@ -84,10 +84,7 @@ _KAFKA_ONLY_MODULES = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfen
 
 @contextmanager
 def _override_environment(config: str | None, log: str | None = None) -> Iterator[None]:
-    """Temporarily export --config and --log as environment variables, so that child processes inherit them.
-
-    --log also blanks any bootstrap servers set in the environment.
-    """
+    """Temporarily export --config and --log for child processes. --log also blanks the bootstrap servers."""
     overrides = {
         CONFIG_VARIABLE: config,
         "EPOCHFENCE_LOG": log,
@@ -187,8 +184,7 @@ class _LazyGroup(TyperGroup):
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)
         if option is not None:
-            # See _hide_flag_metavars.
-            option.metavar = ""
+            option.metavar = ""  # see _hide_flag_metavars
         return option
 
     def list_commands(self, ctx: Any) -> list[str]:

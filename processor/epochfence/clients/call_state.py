@@ -4,6 +4,7 @@ A planner keeps one `CallHistory` per call in progress. The newest decision usua
 earlier decision carries, such as the committed payload or the abort reason, are fetched on demand.
 
 - `seq` numbers the decisions of a partition. `call_seq` numbers those of one call, from 1.
+- `committed` is a decision read from the log. Only `Status.COMMITTED` means that the call has a final outcome.
 - An *incarnation* distinguishes calls that reuse a call_id after it has expired.
 - A compensation with outcome OK closes an aborted call: its effect was either undone or deliberately *kept*.
 - The *right to start* determines which of several planners runs the tool. See `protocol.conventions.start_election`.
@@ -102,7 +103,6 @@ class CallHistory:
         self.close()
 
     def close(self) -> None:
-        """Stop watching the call."""
         self._watch.__exit__(None, None, None)
 
     @property
@@ -111,9 +111,8 @@ class CallHistory:
         return getattr(self._watch, "would_wait", False)
 
     async def next(self) -> CommittedDecision:
-        """Wait for the next decision about the call."""
         committed = await self._watch.next()
-        if committed.decision.status is not None:
+        if committed.decision.status is not None:  # None: there is no such call, or the event was not admitted
             if self._newest is not None and self._newest.decision.incarnation != committed.decision.incarnation:
                 self._cache.clear()
             self._newest = committed
@@ -173,10 +172,7 @@ class CallHistory:
         return Escalated(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
 
     async def _build_permit(self, committed: CommittedDecision, is_own_event: bool) -> Permit:
-        """Build the permit for the live epoch.
-
-        The deadline counts from now, because only the planner that opened the epoch knows when it started.
-        """
+        """Count the deadline from now, because only the planner that opened the live epoch knows when it started."""
         decision = committed.decision
         dispatch = decision.dispatch
         incarnation = _require_incarnation(decision)
@@ -191,12 +187,11 @@ class CallHistory:
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = is_own_event and decision.dispatch is not None
+        opened_here = is_own_event and decision.dispatch is not None  # a dispatch is the order to run the tool
         epoch = decision.live_epoch
         return Permit(decision.call_id, incarnation, epoch, key, timeout_ms, deadline_s, new_id(), opened_here)
 
     async def _resolve_committed(self, committed: CommittedDecision) -> PermitOrOutcome:
-        """Return the outcome of a committed call, fetching earlier decisions if needed."""
         decision = committed.decision
         call_id = decision.call_id
         incarnation = _require_incarnation(decision)
@@ -234,7 +229,7 @@ class CallHistory:
         closed_by_tool_result = (
             decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
         )
-        if decision.unsettled or closed_by_tool_result:
+        if decision.unsettled or closed_by_tool_result:  # unsettled: a late effect still awaits its undo
             return None
         view = self._build_view(committed)
         if view.closed_by is not None:
@@ -330,10 +325,7 @@ class CallHistory:
 
 
 def _strip_large_bodies(committed: CommittedDecision) -> CommittedDecision:
-    """Drop large arguments and evidence from any decision but the call's first, to save memory.
-
-    Every dispatch repeats the arguments, and an undo may be retried for days.
-    """
+    """Save memory: every dispatch repeats the first one's arguments, and an undo may be retried for days."""
     dispatch = committed.decision.dispatch
     if dispatch is None or committed.decision.call_seq == 1:
         return committed
@@ -352,7 +344,6 @@ def _dispatches_undo(committed: CommittedDecision) -> bool:
 
 
 def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
-    """Whether a decision accepts an OK under this epoch."""
     decision = committed.decision
     is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     return is_accepted_ok and decision.live_epoch == epoch

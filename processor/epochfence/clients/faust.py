@@ -154,7 +154,7 @@ class _FencedTopic(faust.Topic):
         self._is_verified = True
 
     def _require_topic(self) -> None:
-        """Verify the topic and fetch the log's pinned partition count. Blocking."""
+        """Verify the topic and fetch the log's pinned partition count, which ignores partitions added later. Blocks."""
         topic = self.get_topic_name()
         # Hold a reference until the response arrives: an admin client closes when it is garbage-collected.
         admin = self._open_admin()
@@ -271,7 +271,7 @@ class DecisionsTopic(_FencedTopic):
         if self._schema_lookup is None or self._other_schema_decoder is None:
             self._schema_lookup = TopicSchemaLookup(self.settings, self._get_bootstrap_servers(), self._open_admin())
             self._other_schema_decoder = OutputDecoder(self._schema_lookup)
-        self._schema_lookup.records_arrived()
+        self._schema_lookup.records_arrived()  # clears cached misses
         return decode(self._other_schema_decoder)
 
 
@@ -301,7 +301,6 @@ class _ReadCommittedThread(driver.AIOKafkaConsumerThread):
         return kafka_consumer
 
     async def _fetch_records(self, consumer: Any, *args: Any, **kwargs: Any) -> Any:
-        """Fetch, and record the consumer's positions as of this fetch."""
         records = await super()._fetch_records(consumer, *args, **kwargs)
         states = {tp: consumer._subscription.subscription.assignment.state_value(tp) for tp in consumer.assignment()}
         self.fetch_positions = {tp: state.position for tp, state in states.items() if state.has_valid_position}
@@ -419,7 +418,6 @@ class _CommittedConsumer(driver.Consumer):
             await super().seek(partition, offset)
 
     async def seek_wait(self, partitions: Any) -> None:
-        """Like `seek`, for several partitions."""
         async with self._seeking(partitions):
             await super().seek_wait(partitions)
 
@@ -442,7 +440,7 @@ class _CommittedConsumer(driver.Consumer):
                 await self._add_records(tp, progress, fetched.get(tp, []))
                 # While the worker stops or rebalances, its last transaction may have ended already.
                 if self.flow_active:
-                    progress.skip_markers(self._thread.fetch_positions.get(tp, 0))
+                    progress.skip_markers(self._thread.fetch_positions.get(tp, 0))  # Kafka's transaction markers
                 # Faust drops the remainder of a batch when the app pauses the partition, so offer it again.
                 if progress.undelivered and tp in active_partitions:
                     records[tp] = list(progress.undelivered)
@@ -474,7 +472,6 @@ class _CommittedConsumer(driver.Consumer):
     # ---- committing -------------------------------------------------------------------------------------------------
 
     def _collect_acks(self) -> None:
-        """Move Faust's acknowledgements of decisions into `_progress`."""
         if self.app.agents.should_stop:
             return  # Faust also acknowledges the record of a handler that it cancels
         for tp, progress in self._progress.items():

@@ -5,7 +5,8 @@ call may have opened, run or committed. Retry with the same ids.
 
 A call is *fenced* when a new epoch starts, after which results from older epochs are rejected. A *finishing* call is
 one that is completed, rather than undone, if its outcome is in doubt. `reason` tells users and models why a call was
-aborted, and is ignored in comparisons.
+aborted, and is ignored in comparisons. `incarnation` distinguishes calls that reuse a call_id after it has expired.
+`unsettled` means that the effect of another epoch is still being undone.
 """
 
 from dataclasses import dataclass, field
@@ -160,7 +161,6 @@ _STATE_BY_OUTCOME_TYPE = {
 
 
 def outcome_to_state(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
-    """Map an outcome to its user-facing `State`."""
     if getattr(outcome, "unsettled", False):
         return State.BEING_UNDONE
     return _STATE_BY_OUTCOME_TYPE[type(outcome)]

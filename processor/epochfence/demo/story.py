@@ -50,7 +50,7 @@ def apply_decision(journal: ScenarioJournal, seat_map: SeatMap, decision: Decisi
 
 
 def write_reservation(journal: ScenarioJournal, seat_map: SeatMap, call_id: str, record: ReservationState) -> None:
-    is_ghost = seat_map.get_snapshot(call_id)._replace(record=record).is_ghost
+    is_ghost = seat_map.get_snapshot(call_id)._replace(record=record).is_ghost  # a free seat is recorded as held
     description = f"writes {record}{': a ghost write' if is_ghost else ''}"
     journal.record_action(call_id, "application", description, effect=lambda: seat_map.write_record(call_id, record))
 

@@ -51,7 +51,7 @@ class TableReplayer:
         last: Checkpoint,
         cut: Checkpoint | None = None,
     ) -> None:
-        self._cut_offset = None if cut is None else cut.inputs[0].next_offset
+        self._cut_offset = None if cut is None else cut.inputs[0].next_offset  # in `tool-calls`
         self._partition_id = partition_id
         self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
@@ -60,7 +60,7 @@ class TableReplayer:
         ends = [position.next_offset for position in last.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = InputCursors(history, topic_metadata.input_topics, bounds)
-        inputs.next_offsets = state.next_offsets
+        inputs.next_offsets = state.next_offsets  # shared, so the cursors advance the state
         self._matcher = InputMatcher(partition_id, topic_metadata, inputs, decoders)
 
     def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
@@ -123,12 +123,12 @@ class TableReplayer:
         If it appends to such a ledger, restore the ledger instead and return False.
         """
         partition, response = self._state.partition, parse_ledger_response(logged)
-        if response is None:
+        if response is None:  # a call: it predates the cut if it is unknown and this is not its first decision
             return logged.call_seq > 1 and partition.get_record(logged.call_id) is None
-        key, incarnation = to_table_key(logged.call_id), response.state.incarnation
+        key, incarnation = to_table_key(logged.call_id), response.state.incarnation  # the offset that created it
         if incarnation is None or incarnation >= cut_offset or partition.get_record(key) is not None:
             return False
-        if response.body is None or fold_input.event is None:
+        if response.body is None or fold_input.event is None:  # nothing was appended
             return True
         partition.restore_ledger(reconstruct_ledger_record(response, fold_input.event, logged.input))
         return False
@@ -154,10 +154,10 @@ class TableReplayer:
     def _read_input(self, logged: Decision) -> FoldInput:
         """Read the decision's input record, which must be the next one in its topic."""
         source = logged.input
-        search_result, fold_input, skipped = self._matcher.match(logged)
+        input_status, fold_input, skipped = self._matcher.match(logged)
         if fold_input is None or skipped is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
             if fold_input is None:
-                actual = _MISSING_INPUT_TEXTS[search_result]
+                actual = _MISSING_INPUT_TEXTS[input_status]
             elif skipped is None:
                 actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:

@@ -7,8 +7,11 @@ The owner (process/worker.py or file/partition.py) drives a task through a serie
 4. `on_commit` makes the new state permanent, or `abort` restores the previous one.
 
 The *fold* (protocol/) is the reference implementation of the rules. The *fused path* (fused/) is a compiled shortcut
-for common records, with the same output. An encoded decision is a *body* followed by a *tail*, which has the decision
-time and the optional checkpoint.
+for common records, with the same output. An encoded decision is a *body* followed by a *trailer*, which has the
+decision time and the optional checkpoint.
+
+The *table* (the topic `epoch-table`) stores each call, open or *closed* (finished), and each *ledger* (a named list
+that clients append to). A *snapshot* is a Kafka header on a decision that lists the unfinished calls.
 """
 
 from collections.abc import Iterable
@@ -156,7 +159,7 @@ class PartitionTask:
         """Why the next record cannot be decided yet, or None."""
         self.call_count = state.call_count
         """The number of calls in the table after the last commit."""
-        self._unsealed_bytes = 0
+        self._unsealed_bytes = 0  # written since the last checkpoint
         self._restart_snapshots()
 
     def _restart_snapshots(self) -> None:
@@ -184,7 +187,6 @@ class PartitionTask:
 
     @property
     def is_table_behind(self) -> bool:
-        """Whether `epoch-table` is behind the committed state."""
         return self._table_buffer.is_behind
 
     @property
@@ -215,13 +217,13 @@ class PartitionTask:
         """
         self.blocked_by = None
         records = self.merge.take(limit)
-        tail = self._encoder.encode_trailer(now_ms, None)
+        trailer = self._encoder.encode_trailer(now_ms, None)  # no checkpoint
         if self._fused is not None:
             self._fused.begin_batch()
         byte_limit = self._backlog_bytes + available_bytes
         count = 0
         while count < len(records) and self._backlog_bytes < byte_limit:
-            if not self._decide_one(records[count], tail, sink):
+            if not self._decide_one(records[count], trailer, sink):
                 break
             count += 1
         if count < len(records):
@@ -230,7 +232,7 @@ class PartitionTask:
             self._fused.drain_counts_into(self._decision_counts)
         return count
 
-    def _decide_one(self, record: InputRecord, tail: bytes, sink: Sink) -> bool:
+    def _decide_one(self, record: InputRecord, trailer: bytes, sink: Sink) -> bool:
         """Decide a record. Return False if its schema is unavailable."""
         key, value = record.key, record.value
         if self._fused is not None and key is not None and value is not None:
@@ -239,7 +241,7 @@ class PartitionTask:
             body = None if needs_fold else self._fused.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
-                self._add_decision(key, body, tail, sink)
+                self._add_decision(key, body, trailer, sink)
                 return True
         try:
             event = self._decoders[record.input_index](key, value)
@@ -248,7 +250,7 @@ class PartitionTask:
             return False
         decision = self._fold(record, event)
         self._add_input(record)
-        self._add_decision(decision.call_id.encode(), self._encoder.encode_for_chain(decision), tail, sink)
+        self._add_decision(decision.call_id.encode(), self._encoder.encode_for_chain(decision), trailer, sink)
         return True
 
     def _fold(self, record: InputRecord, event: Event | None) -> Decision:
@@ -269,7 +271,7 @@ class PartitionTask:
             self._escalated.append((decision.call_id, decision.live_epoch))
         if record.input_index == _COMPENSATIONS and self._undo_detector.observe(decision):
             self._repeated_undos += 1
-        if decision.call_seq or not is_ledger_decision(decision):
+        if decision.call_seq or not is_ledger_decision(decision):  # a nonzero `call_seq` already rules out a ledger
             decision_kind = decision.verdict, decision.reason, decision.orphaned_effect
             self._decision_counts[decision_kind] = self._decision_counts.get(decision_kind, 0) + 1
         return decision
@@ -279,16 +281,16 @@ class PartitionTask:
         self._chain.add_input(self._topic_bytes[input_index], record.offset, record.key, record.value)
         self._next_offsets[input_index] = record.offset + 1
 
-    def _add_decision(self, key: bytes, body: bytes, tail: bytes, sink: Sink) -> None:
+    def _add_decision(self, key: bytes, body: bytes, trailer: bytes, sink: Sink) -> None:
         """Hold this decision back, and write the one that was held."""
         self._chain.add_decision(body)
-        self._write_held(tail, sink)
+        self._write_held(trailer, sink)
         self._held_key = key
         self._held_body = body
 
-    def _write_held(self, tail: bytes, sink: Sink) -> None:
+    def _write_held(self, trailer: bytes, sink: Sink) -> None:
         if self._held_body is not None:
-            value = self._encoder.build_value(self._held_body, tail)
+            value = self._encoder.build_value(self._held_body, trailer)
             self._backlog_bytes += len(value)
             self._unsealed_bytes += len(value)
             sink.write_decision(self.partition_id, self._held_key, value)
@@ -299,7 +301,7 @@ class PartitionTask:
         Only `epochfence repair` calls this, in a transaction that decides nothing else.
         """
         topic = self._topic_metadata.input_topics[input_index]
-        source = Input(topic, self.partition_id, self._next_offsets[input_index], 0, "")
+        source = Input(topic, self.partition_id, self._next_offsets[input_index], timestamp_ms=0, event_id="")
         decision = self._partition.decide_repair(source)
         self._next_offsets[input_index] = to_offset
         body = self._encoder.encode_for_chain(decision)
@@ -344,19 +346,19 @@ class PartitionTask:
     def _write_last_decision(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
         """Write the held decision with the checkpoint, and with a snapshot if one is due."""
         assert self._held_body is not None
-        tail = self._encoder.encode_trailer(now_ms, checkpoint)
+        trailer = self._encoder.encode_trailer(now_ms, checkpoint)
         snapshot = None
         if self._snapshots is not None:
             self._snapshots.index.remove_expired(self._table_changes.expired)
-            size = len(self._held_key) + len(self._held_body) + len(tail)
+            size = len(self._held_key) + len(self._held_body) + len(trailer)
             # Leave an eighth of the record size limit as a margin.
             available_bytes = max_decision_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
             snapshot = self._snapshots.build_header_if_due(checkpoint, self._unsealed_bytes + size, available_bytes)
         if snapshot is None:
-            self._write_held(tail, sink)
+            self._write_held(trailer, sink)
         else:
             assert isinstance(sink, SnapshotSink)
-            value = self._encoder.build_value(self._held_body, tail)
+            value = self._encoder.build_value(self._held_body, trailer)
             self._backlog_bytes += len(value)
             sink.write_decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
         self._unsealed_bytes = 0

@@ -2,8 +2,7 @@
 
 An open call can depend on other calls and on ledgers (named, append-only lists), which may be in any partition:
 
-- A call with a `start` or `inner` ledger needs its saved prior state, resource claims and nested calls, all written
-  since it opened.
+- A call with ledgers of its own needs its prior state, resource claims and nested calls, all written since it opened.
 - An undo call needs everything since the successful call that it undoes opened.
 - A rollback needs the calls of its conversation, back to the conversation's first ledger entry.
 """
@@ -29,7 +28,7 @@ class RetentionNeed(NamedTuple):
 
 def get_dependency_keys(open_call: CallRecord) -> list[str]:
     """Return the `epoch-table` keys of the calls and ledgers that an open call depends on."""
-    if open_call.incarnation is None:
+    if open_call.incarnation is None:  # it was cancelled before it opened
         return []
     if is_undo(open_call.call_id):
         return [_get_undo_target(open_call)]
@@ -71,7 +70,7 @@ def _get_undo_target(undo: CallRecord) -> str:
     """
     call_id, _, incarnation = undo.idempotency_key.rpartition("@")
     target_from_key = call_id if call_id and incarnation.isdecimal() else undo.idempotency_key
-    return get_undo_target(undo.call_id, {}) or target_from_key
+    return get_undo_target(undo.call_id, labels={}) or target_from_key
 
 
 def _parse_conversation_id(rollback: CallRecord) -> str:

@@ -13,8 +13,6 @@ from epochfence.mcp_proxy.transport.session import Account, Session
 
 
 class LingeringServers:
-    """The server processes of one daemon, by client session."""
-
     def __init__(self) -> None:
         self.pids: dict[Session, int] = {}
         self._closing: dict[Session, asyncio.Task[None]] = {}

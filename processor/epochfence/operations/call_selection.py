@@ -52,8 +52,6 @@ class EscalatedCall(NamedTuple):
 
 
 class CallSelection(NamedTuple):
-    """The selected calls, with counts of the excluded ones."""
-
     calls: list[EscalatedCall]
     token: str
     undoing_count: int
@@ -104,10 +102,7 @@ def select_calls(
 
 
 def _find_escalated(log: Archive, unresolved: Sequence[CallRecord]) -> list[EscalatedCall]:
-    """Pick out the escalated calls.
-
-    This reads the decisions, because a table record cannot tell a running final undo attempt from a failed one.
-    """
+    """Read the decisions, because a table record cannot tell a running final undo attempt from a failed one."""
     if not unresolved:
         return []
     escalated = EscalatedCalls(log)

@@ -1,7 +1,8 @@
 """`epochfence resolve`: apply an operator's decision to one or many escalated calls.
 
 A call is escalated when its effect, such as a booking, could not be undone automatically. The operator can retry the
-undo (UNDO_AGAIN), confirm that they undid it by hand (DONE), or accept the effect (KEEP).
+undo (UNDO_AGAIN), confirm that they undid it by hand (DONE), or accept the effect (KEEP). The call is *closed* once it
+is undone or kept.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ class ResolveAction(Enum):
     def is_fulfilled_by(self, decision: Decision) -> bool:
         """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
         if self is ResolveAction.UNDO_AGAIN:
-            return is_request_fulfilled(decision, done=False)
+            return is_request_fulfilled(decision, done=False)  # the undo was dispatched again
         return state_after(decision) is self.final_state
 
 
@@ -75,7 +76,7 @@ def describe_conflict(decision: Decision) -> str:
     """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
     if decision.outcome is Outcome.OK and decision.verdict is not Verdict.REJECT and not decision.unsettled:
         return f"call {decision.call_id!r} was closed meanwhile: it was {describe_resolution(decision)}"
-    if decision.orphaned_effect:
+    if decision.orphaned_effect:  # a late result from the tool
         effect = "a late effect" if decision.outcome is Outcome.SUCCESS else "an error with a possible effect"
         return f"call {decision.call_id!r} is not closed: its tool has just reported {effect}. Check the backend again"
     return f"call {decision.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
@@ -120,7 +121,7 @@ class Resolver:
         Calls to `tools_without_undo` are escalated again if no compensator responds. `on_progress` receives the number
         of calls handled so far.
         """
-        records = [record for record in calls if record.may_stand]
+        records = [record for record in calls if record.may_stand]  # the others count as `flagged`
         handled = 0
         closed = 0
         errors = []
@@ -128,7 +129,7 @@ class Resolver:
         async for resolved in self._resolve_many(records):
             handled += 1
             on_progress(handled)
-            if resolved.newest is None:
+            if resolved.newest is None:  # no decision has changed the call
                 errors.append(resolved.why_not)
                 continue
             self._on_decision(resolved.newest)
@@ -141,7 +142,7 @@ class Resolver:
             elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
                 to_escalate.append(newest)
         for decision in to_escalate:
-            await self._operator.leave_to_a_person(decision)
+            await self._operator.leave_to_a_person(decision)  # escalate
         pending = len(records) - closed - len(errors)
         return BulkResolveResult(len(calls), closed, len(calls) - len(records), pending, errors)
 
@@ -153,6 +154,7 @@ class Resolver:
         return last.decision
 
     def _send(self, call_id: str, reviewed: CallRecord | None = None) -> AsyncIterator[CommittedDecision]:
+        """Send the action. KEEP and DONE fail if the call has changed since the record `reviewed` was read."""
         if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._action is ResolveAction.DONE:
@@ -176,7 +178,7 @@ class Resolver:
 
     async def _close(self, record: CallRecord) -> Resolved:
         try:
-            decisions = [committed async for committed in self._send(record.call_id, record)]
+            decisions = [committed async for committed in self._send(record.call_id, reviewed=record)]
         except EpochfenceError as error:
-            return Resolved(record.call_id, None, str(error))
+            return Resolved(record.call_id, newest=None, why_not=str(error))
         return Resolved(record.call_id, decisions[-1])

@@ -89,7 +89,6 @@ class Seal(Generic[Item]):
         return sealed
 
     def drain_void(self) -> list[Item]:
-        """Return and clear the void decisions collected so far."""
         void, self._void = self._void, []
         return void
 

@@ -30,11 +30,8 @@ _MAX_LOOKAHEADS = 100
 
 
 class SkippedRecords(NamedTuple):
-    """Input records that have no decision."""
-
     topic: str
     first_offsets: list[int]
-    """The offsets of the first few records."""
     last_offset: int
     record_count: int
 
@@ -129,8 +126,6 @@ class InputCursors:
 
 
 class InputStatus(Enum):
-    """The result of searching for a decision's input record."""
-
     FOUND = auto()
     DELETED = auto()
     ALREADY_CONSUMED = auto()
@@ -140,8 +135,6 @@ class InputStatus(Enum):
 
 
 class FoldInput(NamedTuple):
-    """An input record, decoded for replay."""
-
     topic_index: int
     record: LogRecord
     event: Event | None
@@ -190,7 +183,7 @@ class InputMatcher:
         self.inputs = inputs
 
     def match(self, decision: Decision) -> InputMatch:
-        """Advance to the decision's input record. Do not pass REPAIRED decisions."""
+        """Advance to the decision's input record. Do not pass REPAIRED decisions, which stand for deleted inputs."""
         position, inputs = decision.input, self.inputs
         topic_index = self.find_topic_index(position)
         if topic_index is None:

@@ -53,7 +53,7 @@ class ModelCheckpoint(NamedTuple):
     continues: int
 
 
-INITIAL_CHECKPOINT = ModelCheckpoint(0, 1, 1, 0)
+INITIAL_CHECKPOINT = ModelCheckpoint(seq=0, next_input=1, chain=1, continues=0)
 
 
 class ModelDecision(NamedTuple):
@@ -88,7 +88,7 @@ def create_production_reader(head: ModelCheckpoint | None) -> SealReader:
 
 @lru_cache(maxsize=256)
 def _to_real_checkpoint(checkpoint: ModelCheckpoint) -> stored.Checkpoint:
-    """The seal reads only the chain and `continues`."""
+    """The seal reads only the chain and `continues` (the last argument). The other fields are dummies."""
     chain = stored.Chain(decisions=b"%d" % checkpoint.chain, inputs=b"")
     return stored.Checkpoint(checkpoint.seq, (), "", 0, 0, 0, 0, chain, b"%d" % checkpoint.continues)
 
@@ -151,8 +151,6 @@ class ModelLogEntry:
 
 
 class ModelCluster:
-    """The transaction coordinator and the logs."""
-
     def __init__(self, *, verifies_partitions: bool = True) -> None:
         self.verifies_partitions = verifies_partitions
         """Whether the broker has `transaction.partition.verification.enable` set."""
@@ -256,7 +254,7 @@ class CommittedState(NamedTuple):
 class ModelSlot:
     """One processor process, whose `name` is its transactional id. `states` is its in-memory state."""
 
-    attempts = 0
+    attempts = 0  # counts the transactions of all slots, to make each decision unique
 
     def __init__(self, cluster: ModelCluster, rules: SealRules, name: str = "a") -> None:
         self.cluster = cluster
@@ -331,7 +329,7 @@ class ModelSlot:
                 decisions[-1] = decisions[-1]._replace(checkpoint=checkpoint)
                 writes["decisions" + partition_id] = decisions
                 last = checkpoint
-            if partition_id in table_partitions and changed:
+            if partition_id in table_partitions and changed:  # the other partitions defer their table write
                 tombstone = [("checkpoint", None)] if self.rules.tombstone_checkpoint else []
                 rows = [(call, calls[call]) for call in sorted(changed)]
                 writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", last)]
@@ -400,7 +398,6 @@ class ReaderChecks:
         """(records read, decisions delivered) at each point where a reader could have stopped."""
 
     def poll(self) -> None:
-        """Run all checks if new records may have become visible."""
         if self.seen_marker_count == self.cluster.marker_count:
             return
         self.seen_marker_count = self.cluster.marker_count
@@ -424,9 +421,9 @@ class ReaderChecks:
         reader = self.rules.reader_factory(INITIAL_CHECKPOINT)
         delivered_count = 0
         for read_count, decision in enumerate(log, 1):
-            run = reader(decision)
-            delivered_count += len(run)
-            if run or not self.rules.position_at_checkpoint:
+            newly_sealed = reader(decision)
+            delivered_count += len(newly_sealed)
+            if newly_sealed or not self.rules.position_at_checkpoint:
                 positions.add((read_count, delivered_count))
 
     def _check_lookups(self, log: list[ModelDecision], sealed_log: list[ModelDecision]) -> None:

@@ -20,11 +20,11 @@ _DIGEST_LENGTH = 6
 
 def cause_key(view: CallView) -> str:
     """Return a shell-safe key for why the call was escalated, such as `undo-failed-RuntimeError`."""
-    if view.is_only_flagged:
+    if view.is_only_flagged:  # a late effect that rules version 1 cannot undo
         return "undo-by-hand"
     if not view.has_undo:
         return "no-undo"
-    if view.is_reported:
+    if view.is_reported:  # the tool reported an effect after the call had committed
         return "effect-after-undo"
     if not view.can_be_undone:
         return "inner-call-no-undo"

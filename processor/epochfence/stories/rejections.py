@@ -85,7 +85,6 @@ def classify_rejection(reason: str, topic: str, event: Event | None) -> Rejectio
 
 
 def count_rejections(counts: dict[RejectionKind, int], kind: RejectionKind, increment: int = 1) -> None:
-    """Increment a count, dropping the sender from new keys once MAX_KINDS is reached."""
     if kind not in counts and len(counts) >= MAX_KINDS:
         kind = kind.without_sender()
     counts[kind] = counts.get(kind, 0) + increment

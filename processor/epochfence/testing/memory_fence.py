@@ -42,7 +42,7 @@ class _Fault(StrEnum):
 
 
 class MemoryFence(Fence):
-    """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `run`.
+    """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `testing.run`.
 
     Closing waits for all calls and undos to finish, so the test can then inspect its backend. `alerts` collects a
     summary (`Story`) of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
@@ -95,7 +95,8 @@ class MemoryFence(Fence):
 
         with ExitStack() as stack:
             stack.enter_context(injector.check_on_exit())
-            for tool in collect_tools(tools)[0].values():
+            tools_by_name, _ = collect_tools(tools)
+            for tool in tools_by_name.values():
                 overrides = injector.wrap_functions(tool) | _build_time_overrides(timeout, settle)
                 stack.enter_context(patch.multiple(tool, **overrides))
             async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as base_fence:
@@ -107,7 +108,7 @@ class MemoryFence(Fence):
                 FENCE_OVERRIDES.append(fence)
                 stack.callback(FENCE_OVERRIDES.remove, fence)
                 yield fence
-                await fence._wait_until_settled()
+                await fence._wait_for_undos()
 
     @classmethod
     def start(cls, tools: Iterable[object], **options: Any) -> "MemoryFence":
@@ -137,13 +138,13 @@ class MemoryFence(Fence):
             raise UsageError(f"{name!r:.60} is no tool of this fence, which has: {', '.join(self.tools)}")
         self._injector.faults_by_tool[tool.name].append(fault)
 
-    async def _wait_until_settled(self) -> None:
-        """Wait for all pending undos. A normal fence may defer them to its next start, but a test has none."""
+    async def _wait_for_undos(self) -> None:
+        """A normal fence may defer pending undos to its next start, but a test has none."""
         delays_s = backoff_delays(0.01, 0.25)
-        while any(map(self._is_unsettled, self.cluster.records())):
+        while any(map(self._has_pending_undo, self.cluster.records())):
             await asyncio.sleep(next(delays_s))
 
-    def _is_unsettled(self, record: CallRecord) -> bool:
+    def _has_pending_undo(self, record: CallRecord) -> bool:
         return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
 
 
@@ -157,8 +158,6 @@ def _build_time_overrides(timeout: float | None, settle: float | None) -> dict[s
 
 
 class _FaultInjector:
-    """Wraps the function and the undo of each tool."""
-
     def __init__(self) -> None:
         self.faults_by_tool: defaultdict[str, deque[_Fault]] = defaultdict(deque)
         self._loop = asyncio.get_running_loop()
@@ -171,10 +170,7 @@ class _FaultInjector:
 
     @contextmanager
     def check_on_exit(self) -> Iterator[None]:
-        """Raise on exit if an undo kept failing or a queued fault was never triggered.
-
-        A broken undo is reported even if the test raised, because it is the likely cause.
-        """
+        """Raise on exit for an unused fault, or for a broken undo even if the test raised: it is the likely cause."""
         try:
             yield
         finally:

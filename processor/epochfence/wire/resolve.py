@@ -96,7 +96,7 @@ class SchemaResolver:
             schema = json.loads(text)
         except (ValueError, RecursionError):
             raise DecodeError("the writer's schema is not JSON") from None
-        schema = _sanitize_schema(schema, 0)
+        schema = _sanitize_schema(schema, depth=0)
         if not isinstance(schema, dict) or schema.get("type") != "record":
             raise DecodeError("the writer's schema is not a record")
         name = schema.get("name")
@@ -138,8 +138,6 @@ def _sanitize_field(field: Any, depth: int) -> Any:
 
 @dataclass
 class _Converter:
-    """Converts fastavro's dictionaries to the classes of the protocol and checks every type."""
-
     classes: Mapping[str, type]
     enums: Mapping[str, type[StrEnum]]
     reject_unrecognized: bool

@@ -185,7 +185,7 @@ ENGINE = (
     _engine("a commit does not keep the partition", _TASK, "            self._partition.commit()\n", ""),
     _engine("a commit does not move the offsets", _TASK, "            self._committed_offsets = list(self._next_offsets)\n", ""),
     _engine("any partition is the right one", _TASK, "is_in_partition(self.partition_id, record.key, self._topic_metadata.partition_count)", "True", "recovery"),
-    _engine("decisions are held and never written", _TASK, "        self._write_held(tail, sink)\n        self._held_key = key\n", "        self._held_key = key\n"),
+    _engine("decisions are held and never written", _TASK, "        self._write_held(trailer, sink)\n        self._held_key = key\n", "        self._held_key = key\n"),
     _engine("the chain stands still", _CHAIN, "        self.head = head\n        self.roll_back()\n", "        self.roll_back()\n"),
     _engine("the chain never forgets", _CHAIN, "        self._decisions = _BufferedHash(self.head.decisions)\n", ""),
     _engine("the chain leaves the key out", _CHAIN, '        self._inputs.add(key or b"")\n', ""),

@@ -2,7 +2,8 @@
 
 When a user presses Stop, an application may save "Stopped" as the result although the booking went through. A denial
 can be wrong in the same way, if another attempt of the turn was approved. Such *overridden* calls are found by
-comparing the history with the log, and are then restored.
+comparing the history with the log, and are then *restored*: shown to the model with their real result. `entries` is
+the conversation's numbered list of call requests and turn boundaries. A *turn* is a user message and the reply to it.
 
 A real result that an output hook rewrote can look overridden too. It is restored once more, through the same hook.
 """
@@ -38,7 +39,7 @@ def select_requests_to_check(
     end_by_turn = {
         record.entry.turn: record.number
         for record in entries
-        if isinstance(record.entry, TurnMark) and record.entry.bookmark
+        if isinstance(record.entry, TurnMark) and record.entry.bookmark  # only the mark that ends a turn has a bookmark
     }
     requests = [request for request in find_first_requests(entries, agent) if request.entry.path]
     if site_ids is not None:

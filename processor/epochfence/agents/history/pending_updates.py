@@ -2,7 +2,8 @@
 
 `missed_reader` drafts the updates, fetches each call's *path* (the enclosing model tool calls, one more per sub-agent),
 and then builds them. `Seen` is a logged call with its current state. In `Unseen`, `ends` has the completed calls,
-`taken_back` the undone ones, and `made_again` the ids of those that were retried.
+`taken_back` the undone ones, and `made_again` the ids of those that were retried. `lost_and_undone` calls are missing
+from the history, so their undo is reported only where a notice has mentioned them (`Audience.HAS_NOTE`).
 """
 
 from collections.abc import Callable, Mapping
@@ -54,13 +55,13 @@ def build_updates(
         if parent_path and not _belongs_to_sub_agent(path, parent_path):
             continue
         if parent_path and audience is Audience.EVERY:
-            audience = Audience.HAS_CALL  # one tool may run several sub-agents
+            audience = Audience.HAS_CALL  # one tool may run several sub-agents: tell only those that know the call
         tool = tools.get(logged.call.tool)
         tool_call_id = path[depth].tool_call_id if path else None
-        tag = format_tag(logged)
+        tag = format_tag(logged)  # such as "(call 1a2b3c4d)"
         notice = f"{render(format_redacted(logged, tool))} {tag}"
-        tool_text = render(format_unredacted(logged, tool))
-        success = None
+        tool_text = render(format_unredacted(logged, tool))  # may be shown only inside a tool result
+        success = None  # if the call itself can be added to the history, it replaces the notice
         if isinstance(logged.state, Committed) and logged.undo is None:
             success = replace(to_missed_call(logged, depth, tool), note=notice)
             tool_text += f" {format_result(logged.state)}"
@@ -74,7 +75,7 @@ def _should_report_completion(completed: Seen, depth: int) -> bool:
     if isinstance(completed.state, Committed):
         return True
     request = completed.request
-    if request.has_tool_depth:
+    if request.has_tool_depth:  # `tool_depth` is the path length at the innermost enclosing fenced tool
         return request.tool_depth <= depth
     return request.parent_id is None or parse_call_kind(request.parent_id) == TRANSACTION
 

@@ -2,6 +2,9 @@
 
 An *item* is a message in the provider's format, as a dict or an SDK object. `Message` wraps it with its role and tool
 calls, so that `ordering` can reorder any history. Items that need no change keep their identity.
+
+`Message.note` is a notice from the fence to the model, and `is_part` means that the next item may continue the reply.
+A *restored* call was missing from the history and was added from the log. Its id has a recognizable format.
 """
 
 import json
@@ -51,8 +54,6 @@ def get_content(item: Any) -> Any:
 
 
 class MessageFormat(ABC):
-    """The message format of one provider API."""
-
     text_type: ClassVar[str] = "text"
     needs_bridge: ClassVar[bool] = False
     """Whether an assistant message must separate a tool result from a following user message."""
@@ -123,7 +124,7 @@ class ResponsesFormat(MessageFormat):
             return _wrap_message(item, [_parse_function_call(fields["call_id"], fields)], is_part=True)
         if item_type == "reasoning" or item_type.endswith("_call"):
             return Message(MessageKind.MODEL, item, is_part=True)
-        return _wrap_message(item, [], is_part=True)
+        return _wrap_message(item, calls=[], is_part=True)
 
     def build_call(self, tool_call: AskedCall) -> Any:
         tool_call_id, name, arguments = tool_call
@@ -207,5 +208,5 @@ def _wrap_message(item: Any, calls: list[AskedCall], *, is_part: bool = False) -
     fields = _as_mapping(item)
     kind = _KIND_BY_ROLE.get(fields.get("role", ""), MessageKind.OTHER)
     if kind is MessageKind.MODEL or isinstance(fields.get("content"), str):
-        kind = rules.classify_text(kind, get_text(item))
+        kind = rules.classify_text(kind, get_text(item))  # recognizes the fence's own notices and filler messages
     return Message(kind, item, is_part=is_part, note=get_text(item) if kind is MessageKind.NOTE else "")

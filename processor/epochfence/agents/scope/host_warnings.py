@@ -2,6 +2,9 @@
 
 There are two risks: a call escapes its transaction through a thread or a generator, or a server (Celery, Uvicorn) exits
 without running `atexit`, so the fence is never closed. Servers are detected without importing them.
+
+A generator's *consumer* ("reader" in messages) is the code that iterates over it. `covers_reader` declares whether its
+calls belong to the generator's transaction. `site` describes a call's enclosing steps, transactions and tools, if any.
 """
 
 import signal
@@ -57,7 +60,7 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
         return
     if IS_IN_UNDO.get():
         return
-    open_transactions = list(bridge.unscoped_calls.values())
+    open_transactions = list(bridge.unscoped_calls.values())  # one counter of escaped calls for each
     for calls_outside in open_transactions:
         calls_outside[tool.name] += 1
     if open_transactions:
@@ -87,7 +90,7 @@ def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
     if not threading.current_thread().name.startswith(_DEFAULT_THREAD_PREFIXES):
         return False
     runs = [run for run in list(bridge.runtime.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
-    return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
+    return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)  # logged as agent/tool
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class StoredResponse(StoredMapping):
 
 
 def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
-    """Return the error's response as JSON, if it has one. Without a mask, omit the reason, headers and body."""
+    """Return the error's response as JSON, if any. `mask` redacts the reason, headers and body; None omits them."""
     summary = extract_http_response(error)
     attributes = get_attributes(error)
     field = next((name for name in ("response", "resp") if find_status(attributes.get(name))), "")

@@ -20,7 +20,6 @@ from epochfence.text.printable import printable
 
 
 def truncate(text: str, max_chars: int) -> str:
-    """Escape unprintable characters, then truncate with an ellipsis."""
     return ellipsize(printable(text), max_chars, count_ellipsis=True)
 
 

@@ -32,15 +32,13 @@ class UndoCall:
 
 
 class UndoCallCollector:
-    """Collects the undo calls of one partition into `collected`."""
-
     def __init__(self, partition: int, collected: list[UndoCall]) -> None:
         self._partition = partition
         self._collected = collected
         self._open_by_id: dict[str, UndoCall] = {}
 
     def add(self, decision: Decision, event: Event | None, offset: int) -> None:
-        if not decision.call_seq or not is_undo(decision.call_id):
+        if not decision.call_seq or not is_undo(decision.call_id):  # 0: the decision concerns no existing call
             return
         call_id = decision.call_id
         timestamp_ms = decision.input.timestamp_ms

@@ -1,7 +1,7 @@
 """Stores the state of a call's attempts in a ledger (an append-only list in the log) that all replicas share.
 
 Each entry holds the complete state and is appended with an expected entry count, so every write is a compare-and-set.
-The state transitions are in `rules`.
+The state transitions are in `rules`. An *attempt* is one execution of the tool, and holds a time-limited *lease*.
 """
 
 from collections.abc import Callable
@@ -53,7 +53,7 @@ class AttemptLedger:
     async def read(self) -> AttemptSnapshot:
         newest = await self._ledger.read_newest_record(await self._ledger.fetch_head())
         if newest is None:
-            return AttemptSnapshot(self.initial, 0)
+            return AttemptSnapshot(self.initial, entry_count=0)
         # A writer that did not know the timeout stores this placeholder for the implicit first lease.
         if newest.entry.lease_until_ms == IMPLICIT_FIRST_LEASE:
             return AttemptSnapshot(replace(newest.entry, lease_until_ms=self.initial.lease_until_ms), newest.number)
@@ -63,11 +63,11 @@ class AttemptLedger:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = updated
         if self.finishes and not snapshot.entry_count and not await set_undo_barrier(self._call_log, self._call_ref):
-            # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
+            # The barrier keeps 0.3.0 replicas from undoing the call. One has already begun, so it cannot be completed.
             stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
         keep_ms = UNDO_KEEP_MS if self.finishes else self._call_log.open_call_keep_ms
         head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
-        return head is not None and head.accepted and stored == updated
+        return head is not None and head.accepted and stored == updated  # None: the log has no ledger support
 
     async def update(self, transition: Callable[[Attempts], Attempts]) -> Attempts:
         """Apply `transition` to the latest state, retrying on conflict, and return the new state."""

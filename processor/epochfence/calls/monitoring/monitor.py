@@ -49,7 +49,7 @@ class Monitor:
     """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
     def __init__(self, runtime: Calls, agent: str) -> None:
-        self.backlog = Backlog(runtime.unfinished)
+        self.backlog = Backlog(runtime.unfinished)  # the calls that are in doubt, being undone or escalated
         self._runtime = runtime
         self._agent = agent
         self._recovery = runtime.recovery
@@ -63,7 +63,7 @@ class Monitor:
         """Start monitoring. Enter before recovery reads its first decision, and exit before the runtime closes."""
         self._recovery.observers.append(self._on_decision)
         tasks = [asyncio.create_task(self._probe.run())]
-        if has_journal:
+        if has_journal:  # recovery then resumes from stored offsets, and skips older decisions
             self._changed_since_start = set()
             tasks.append(asyncio.create_task(self._load_earlier_escalations(self._changed_since_start)))
         try:
@@ -104,7 +104,7 @@ class Monitor:
         change = self.backlog.apply(decision)
         if change is None:
             return
-        # Do not log the historical decisions that are replayed at startup.
+        # Do not log the historical decisions that are replayed at startup, except for this process's own calls.
         should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.unfinished.runs
         if should_log:
             self._log_change(change, decision)
@@ -164,4 +164,4 @@ class Monitor:
 
 def _to_display_id(call_id: str) -> str:
     """Map an undo call's id to that of the call it undoes, which is the id that users know."""
-    return get_undo_target(call_id, {}) or call_id
+    return get_undo_target(call_id, labels={}) or call_id

@@ -24,8 +24,6 @@ class NotUndoneReason(Enum):
 
 
 class Blocker(NamedTuple):
-    """What prevents a call from being undone."""
-
     reason: NotUndoneReason
     detail: str = ""
 

@@ -118,7 +118,6 @@ def _parse_enum_option(enum_type: type[EnumT], option: str, text: str | None) ->
 
 
 def render_what_if(result: WhatIf) -> Iterator[Table | str]:
-    """Yield the totals, each call's differences, and a caveat on what a replay cannot show."""
     yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
     skipped_text = f"; {result.not_folded:,} calls could not be decided again" if result.not_folded else ""
     changed_outcomes = sum(call.ends_otherwise for call in result.differing)

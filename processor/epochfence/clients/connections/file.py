@@ -2,7 +2,7 @@
 
 A separate process, the processor, writes the file and is started on demand. The client sends it events over a Unix
 socket. The processor acknowledges or rejects each one by request id, and pushes every committed decision. Older records
-are read directly from the file.
+are read directly from the file. A *watch* is a subscription to one call's decisions.
 
 For example, `append` sends a ToolCall as request 7, and the processor stores it but dies before acknowledging it. The
 connection starts a new processor, finds the event in the file, and completes request 7 without sending it again.
@@ -80,8 +80,6 @@ class _PendingAppend(NamedTuple):
 
 
 class _ProcessorSocket(asyncio.Protocol):
-    """Splits the byte stream from the processor into messages."""
-
     def __init__(self, on_message: Callable[[messages.SocketMessage], None]) -> None:
         self._on_message = on_message
         self._parser = MessageParser()
@@ -107,12 +105,10 @@ class _LiveBuffer:
         self._decisions: list[_LiveDecision] = []
         self._size_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
-        """Set while the reader waits."""
         self.has_gap = False
         """Whether decisions were dropped, after an overflow or a reconnect."""
 
     def offer(self, record: CommittedRecord, decoded: CommittedDecision | None) -> None:
-        """Buffer a decision, or drop the whole buffer if it is full."""
         self._size_bytes += len(record.value or b"")
         if len(self._decisions) >= _MAX_BUFFERED_DECISIONS or self._size_bytes > _MAX_BUFFERED_BYTES:
             self.drop_all()
@@ -152,13 +148,7 @@ class AnotherLogError(LogError):
 
 
 class FileConnection(LogConnection):
-    """A Connection to a log in a file. `epochfence.clients.connect` opens and closes it.
-
-    The processor may die at any moment. Then the client starts another one:
-
-    1. It reads the decisions that were committed meanwhile from the file, before those of the new processor.
-    2. It looks for its unacknowledged events in the file. It sends an event again only if the event is not there.
-    """
+    """A Connection to a log in a file. `epochfence.clients.connect` opens and closes it."""
 
     forgets_by_default = False
     """Unless `retention_ms` is set, calls do not expire until they are archived."""
@@ -178,7 +168,7 @@ class FileConnection(LogConnection):
         """Request id -> future that resolves to True on a response, or False if the socket is lost."""
         self._can_ping = False
         self._positions: dict[int, int] = {}
-        """Partition -> next offset of `decisions`."""
+        """Partition -> offset of the next decision to deliver."""
         self._input_ends: dict[tuple[str, int], int] = {}
         """(input topic, partition) -> end offset at the last connect."""
         self._deferred_decisions: list[DecisionRecord] | None = None
@@ -199,7 +189,7 @@ class FileConnection(LogConnection):
     # ---- the socket -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> "FileConnection":
-        self.home = OwnerLoop()
+        self.home = OwnerLoop()  # the event loop and process that own this connection
         self._handshake: asyncio.Future[dict[str, Any]] = self.home.loop.create_future()
         await self._connect()
         self._reconnect_task = self.home.loop.create_task(self._reconnect_when_lost())
@@ -207,7 +197,7 @@ class FileConnection(LogConnection):
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
         """Wait up to 10 s for pending acknowledgements, then disconnect."""
-        if not self.home.is_current_process:
+        if not self.home.is_current_process:  # inherited through a fork
             return
         self._closing = True
         futures = [pending.future for pending in self._unacknowledged.values() if not pending.future.done()]
@@ -352,7 +342,6 @@ class FileConnection(LogConnection):
             self._transport.write(b"".join(outgoing))
 
     def _handle_message(self, message: messages.SocketMessage) -> None:
-        """Handle a decision, acknowledgement, rejection or handshake from the processor."""
         if isinstance(message, DecisionRecord):
             if self._deferred_decisions is not None:
                 self._deferred_decisions.append(message)
@@ -362,7 +351,7 @@ class FileConnection(LogConnection):
         elif isinstance(message, AppendAck):
             self._acknowledge(message)
         elif isinstance(message, AppendNack):
-            if not isinstance(message.error, UsageError):
+            if not isinstance(message.error, UsageError):  # a caller's mistake says nothing about the disk
                 self._write_failure = str(message.error), time.monotonic()
             pending = self._unacknowledged.pop(message.request_id, None)
             if pending is not None and not pending.future.done():
@@ -371,7 +360,6 @@ class FileConnection(LogConnection):
             self._handshake.set_result(json.loads(message))
 
     def _acknowledge(self, ack: AppendAck) -> None:
-        """Resolve the pending append or ping with this request id."""
         ping = self._pings.pop(ack.request_id, None)
         if ping is not None and not ping.done():
             ping.set_result(True)
@@ -390,7 +378,6 @@ class FileConnection(LogConnection):
         self._pings.clear()
 
     def _deliver(self, message: DecisionRecord) -> None:
-        """Pass a committed decision to the cache, to every reader, and to the watches on its call."""
         record = CommittedRecord(*message)
         self._recent.append(record)
         committed = None
@@ -424,10 +411,10 @@ class FileConnection(LogConnection):
         self._last_request_id += 1
         partition = partition_for_key(key, self._topic_metadata.partition_count)
         message = EventToAppend(self._last_request_id, INPUT_TOPICS.index(base_topic), key, value)
-        last_written = self._written.get((topic, partition))
+        last_written = self._written.get((topic, partition))  # the offset of our last acknowledged event
         min_offset = self._input_ends[base_topic, partition] if last_written is None else last_written + 1
         future: asyncio.Future[Appended] = self.home.loop.create_future()
-        sent = SentEvent(message, topic, partition, min_offset)
+        sent = SentEvent(message, topic, partition, min_offset)  # `_catch_up` searches the file from `min_offset`
         self._unacknowledged[message.request_id] = _PendingAppend(sent, future)
         if self._deferred_decisions is None:
             self._send(message)  # otherwise `_catch_up` sends it
@@ -549,7 +536,7 @@ class FileConnection(LogConnection):
         def read(log: LogFile) -> list[Row]:
             return list(log.read_rows(topic, partition, offset, offset + 1))
 
-        rows = await self._short_searches.submit((partition, topic, offset), read)
+        rows = await self._short_searches.submit((partition, topic, offset), read)  # the tuple is a sort key
         return rows[0] if rows else None
 
     async def _fetch_decisions_before(

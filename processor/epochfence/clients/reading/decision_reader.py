@@ -46,8 +46,6 @@ class GroupReader(Protocol):
 
 @runtime_checkable
 class SupportsGroupReading(Protocol):
-    """A connection that supports consumer groups."""
-
     def share(self, group: str, positions_of: Callable[[Sequence[int]], Mapping[int, int]]) -> GroupReader:
         """Join a consumer group. `positions_of` returns the start offsets for the assigned partitions."""
 
@@ -132,7 +130,6 @@ class Decisions:
             raise LogError(f"{error}. {sql_view.describe_positions()}") from None
 
     async def _apply_all(self, view: "SqlView", follow: bool) -> None:
-        """Apply the decisions of all partitions, starting at the stored offsets."""
         partitions = range(self._connection.partition_count)
         while True:
             positions = await _run_in_thread_shielded(view.load_offsets, partitions)
@@ -144,7 +141,6 @@ class Decisions:
                         return
 
     async def _apply_shared(self, view: "SqlView", reader: GroupReader) -> None:
-        """Apply the decisions of the assigned partitions until cancelled."""
         try:
             while True:
                 batch = await reader.next()

@@ -24,7 +24,6 @@ from epochfence.logger import Logger
 log = Logger()
 
 ErrorMatcher = type[Exception] | Callable[[Any], object]
-"""A class of exceptions, or a predicate that gets an exception."""
 NoEffectOption = ErrorMatcher | tuple[ErrorMatcher, ...]
 
 _HINT_USE_IS_REFUSAL = (
@@ -69,12 +68,10 @@ def _evaluate(matcher: ErrorMatcher, error: BaseException) -> bool | type[Except
 
 
 class NoEffectDeclaration:
-    """One tool's `no_effect` option."""
-
     def __init__(self, tool: str, matchers: tuple[ErrorMatcher, ...]) -> None:
         self._tool = tool
         self._matchers = matchers
-        self.has_is_refusal = is_refusal in matchers
+        self.has_is_refusal = is_refusal in matchers  # the built-in predicate for "the backend rejected the request"
         self._warned: set[str] = set()
 
     def covers(self, error: BaseException) -> bool:
@@ -83,12 +80,12 @@ class NoEffectDeclaration:
         if not matching:
             return False
         matched_classes = [matcher if isinstance(matcher, type) else type(error) for matcher in matching]
-        if any(map(user_code.is_user_class, matched_classes)):
+        if any(map(user_code.is_user_class, matched_classes)):  # rule 1
             return True
         is_deliberate = user_code.is_raised_by_user(error) and extract_http_response(error) is None
         if is_deliberate and not all(map(user_code.is_general_purpose_class, matched_classes)):
-            return classify_single(error) is not ErrorKind.LOST
-        return not indicates_lost_request(error, is_deliberate=is_deliberate)
+            return classify_single(error) is not ErrorKind.LOST  # rule 2: ignores the exception's chain
+        return not indicates_lost_request(error, is_deliberate=is_deliberate)  # rule 3
 
     def warn_if_unchecked(self, error: BaseException) -> None:
         """Warn if a covered error matched only an SDK class and has no readable status, so it could hide a 5xx."""

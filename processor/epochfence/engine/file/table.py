@@ -43,7 +43,7 @@ class FileTable:
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist."""
-        for _, value, _ in self._log.query_table(self._partition, "is_late"):
+        for _, value, _ in self._log.query_table(self._partition, "is_late"):  # a boolean column
             yield self._decoder.decode_record(value)
 
     def clear(self) -> None:
@@ -96,7 +96,7 @@ class FileTable:
     def commit(self) -> None:
         """Update the count of closed calls. The log's own commit has written the rows."""
         self.closed_count += self._closed_delta
-        self.abort()
+        self.abort()  # only resets the counts
 
     def abort(self) -> None:
         """Reset the per-transaction counts. SQLite rolls back the rows itself."""

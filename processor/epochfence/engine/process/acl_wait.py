@@ -52,8 +52,7 @@ def run_worker(
             try:
                 should_leave = lambda: should_stop() or bool(watch.missing)  # noqa: E731
                 Worker(settings, bootstrap, slot, announce, should_leave, metrics, report_status).run()
-            except Stopped:
-                # Stopped during startup.
+            except Stopped:  # during startup
                 pass
             except AccessError as error:
                 if not is_restart and not health.was_ever_ready:
@@ -73,8 +72,6 @@ def run_worker(
 
 
 class _AclWatch:
-    """A context manager that polls the ACLs in a thread and reports missing ones at /ready."""
-
     def __init__(self, settings: Settings, bootstrap: str, health: WorkerHealth) -> None:
         self.missing = ""
         """A description of the missing ACLs, or ""."""

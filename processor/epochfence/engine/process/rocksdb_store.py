@@ -44,7 +44,7 @@ class DiskStore:
         self._directory = directory
         self._has_failed = False
         table_options = BlockBasedOptions()
-        table_options.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
+        table_options.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)  # not block-based
         table_options.set_block_cache(Cache(_BLOCK_CACHE_BYTES))
         options = Options(raw_mode=True)
         options.create_if_missing(True)

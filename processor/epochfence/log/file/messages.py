@@ -61,8 +61,6 @@ class AppendNack(NamedTuple):
 
 
 class DecisionRecord(NamedTuple):
-    """A record of `decisions`."""
-
     partition: int
     offset: int
     timestamp_ms: int
@@ -107,8 +105,6 @@ def encode_decision_record(message: DecisionRecord) -> bytes:
 
 
 class MessageParser:
-    """An incremental parser for the socket's byte stream."""
-
     def __init__(self) -> None:
         self._buffer = bytearray()
 

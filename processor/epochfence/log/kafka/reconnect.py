@@ -38,7 +38,6 @@ _ADMIN_MAX_IDLE_S = 30.0
 """After this time without a request an admin client may have lost its connection."""
 
 TopicPartitionKey = tuple[str, int]
-"""(topic, partition)."""
 RebalanceCallback = Callable[["ReconnectingConsumer", list[TopicPartition]], None]
 
 
@@ -99,7 +98,6 @@ class StallDetector:
         return None
 
     def on_pause(self, key: TopicPartitionKey) -> None:
-        """Exempt a paused partition from the next progress check."""
         self._lagging_positions.pop(key, None)
 
     def on_process_suspended(self) -> None:
@@ -364,7 +362,6 @@ class _ReconnectingAdmin(ClientOwner):
                 del self._clients[requests]
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Call an AdminClient method, first replacing a client that was idle or unresponsive."""
         # A placeholder request, so that no other thread drops the client during this call.
         in_use: Future[None] = Future()
         with self._lock:

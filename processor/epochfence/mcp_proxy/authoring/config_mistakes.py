@@ -2,6 +2,7 @@
 
 A table's argument *templates* contain JSON paths into the call's `$.arguments`, its `$.result`, or `$.before` (the
 result of the tool that reads the old state). A typical mistake is `$.result.id` for `$.result.json.id`.
+`table.calls` maps each helper's config key, such as "undo", to its (tool name, arguments template).
 """
 
 import re
@@ -57,8 +58,7 @@ def _check_result_path(path: str) -> str | None:
     if segments[0] == "content":
         if len(segments) > 1 and segments[1] != "*" and not segments[1].isdigit():
             return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
-        # Skip `content[i]`.
-        segments = segments[2:]
+        segments = segments[2:]  # skip `content[i]`
     if len(segments) > 1 and segments[0] == "text":
         return f"{path}: a text has no parts. $.{root}.json parses it"
     return None
@@ -99,7 +99,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
         if warning := _check_path_in_schema(path, tool, before_tool):
             yield warning
     for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.calls.values()])):
-        if _requires_optional_argument(path, tool) and table.undo_covers is None:
+        if _requires_optional_argument(path, tool) and table.undo_covers is None:  # no explicit argument list
             yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
 
 
@@ -123,7 +123,6 @@ def find_unrestored_option(
 
 
 def _check_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each unknown or missing argument."""
     if tool.parameters:
         yield from (f"{tool.name} takes no {name!r}" for name in arguments if name not in tool.parameters)
     if tool.input_schema.get("required"):
@@ -184,5 +183,5 @@ def find_risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
             f"{table.undo} is called with $.arguments alone, so it also removes what existed before the call. "
             "Use values from $.result, or `before` with `undo_new`"
         )
-    if uses_root(table.undo_arguments, "before") and table.before_absent is None:
+    if uses_root(table.undo_arguments, "before") and table.before_absent is None:  # no "not found" pattern
         yield "the undo overwrites what others write after the call"

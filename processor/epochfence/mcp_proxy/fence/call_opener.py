@@ -3,6 +3,9 @@
 A `Request` needs a *body* (the arguments and metadata stored in the log), an identity (unique, or derived from the
 tool's deduplication `key`), the resources to lock, and a function that calls the server. If the tool has a `before`
 reader, the *old state* that it returns is stored for the undo, in a ledger (an append-only list in the log).
+
+Keys are scoped to an *account*, the client's identity at the backend. A call without a response is *in doubt*, and the
+tool's `in_doubt` says whether to "undo" it or to "finish" it by lookup or retry.
 """
 
 import asyncio
@@ -83,7 +86,7 @@ class CallOpener:
         body = build_request_values(call.tool, call.secrets.arguments, call.meta)
         body |= {"by": self._daemon_name, "request": next(self._request_names)}
         body |= {"account": account.name, "environment": account.environment}
-        if call.tool.unlogged:
+        if call.tool.unlogged:  # it has secret arguments, which undo and lookup responses could echo
             call.request_state.mask = call.secrets.mask
         self._undoer.request_states[body["request"]] = call.request_state
         values = {"arguments": call.arguments, "meta": call.meta}
@@ -138,16 +141,17 @@ class CallOpener:
         targets = [runtime_mapping.compute_undo_target(call.tool, variant) for variant in bodies]
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
-        request.alone_on = [target for target in targets if target is not None]
+        request.alone_on = [target for target in targets if target is not None]  # wait for open calls on these targets
         call.targets = list(request.alone_on[:1])
         if call.tool.before is not None:
             request.before = partial(self._encode_with_old_state, call, {}, _LEDGER_EXPANSION_FACTOR)
         try:
             return await self._run_when_free(call, request)
         except LedgersUnavailableError:
-            if call.tool.resource:
+            if call.tool.resource:  # explicitly configured locks cannot work without ledgers
                 raise
-        # The processor is pinned to rules without ledgers. As in 0.2.0, store the old state with the arguments.
+        # The processor is pinned to rules without ledgers. As in 0.2.0, store the old state with the arguments,
+        # which `last_arguments` recomputes once nothing blocks the call.
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
@@ -181,7 +185,7 @@ class CallOpener:
         if tool_task.done() or call.has_tool_finished:
             return await tool_task
         if not running.run.tool.finishes:  # the log has no ledgers
-            self._runtime.give_up(running.call_id)
+            self._runtime.give_up(running.call_id)  # abort it
             return await tool_task
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
         raise ToolError

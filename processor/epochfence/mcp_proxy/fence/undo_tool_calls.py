@@ -78,8 +78,6 @@ class LocalRequestState:
 
 
 class McpUndoer:
-    """Runs the undos and lookups for one server's tools."""
-
     def __init__(
         self,
         daemon_name: str,
@@ -125,7 +123,7 @@ class McpUndoer:
         """
         values = self._load_values(effect)
         waiting = self.waiting.get(effect.call_id)
-        call = runtime.unfinished.calls[call_id]
+        call = runtime.unfinished.calls[call_id]  # in a rollback, the separate undo call rather than `effect.call_id`
         now_ms = runtime.log.now_ms()
         takeover_at_ms = (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
         if values.get("by") != self._daemon_name and now_ms < takeover_at_ms:
@@ -175,7 +173,7 @@ class McpUndoer:
         state = self._find_request_state(values)
         if state is not None and state.session.is_alive and effect.call_id not in self.waiting:
             return state.session
-        if state is not None and state.session.account.full_environment:
+        if state is not None and state.session.account.full_environment:  # a more exact digest than the logged one
             return await self._get_undo_session(state.session.account.full_environment)
         return await self._get_undo_session(values.get("environment"))
 
@@ -207,7 +205,7 @@ class McpUndoer:
         state = self._find_request_state(values) or LocalRequestState(session)
         if self.waiting.pop(effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was refused
-        return ServerResponse(state.mask(response.message), b"")
+        return ServerResponse(state.mask(response.message), line=b"")
 
     # ---- undo and lookup --------------------------------------------------------------------------------------------
 

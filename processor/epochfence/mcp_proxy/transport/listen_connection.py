@@ -84,7 +84,7 @@ DaemonConnector = Callable[[HttpUser | None], Awaitable[DaemonConnection]]
 async def open_daemon_connection(
     config_path: Path, user: HttpUser | None, *, observe: bool = False
 ) -> DaemonConnection:
-    """Connect to the daemon, which starts a server for this client. Raises EpochfenceError."""
+    """Have the daemon start a server for this client. `observe` records calls unfenced. Raises EpochfenceError."""
     forwarded_user = None if user is None else user._asdict()
     files = get_daemon_files(config_path).create()
     connect = partial(connect_to_daemon, observe=observe, wants_exit_reason=True, forwarded_user=forwarded_user)
@@ -107,7 +107,6 @@ def encode_sse_event(message: RpcMessage) -> bytes:
 
 
 def error_response(status: int, code: int, text: str, request_id: Any = None) -> Response:
-    """Build an HTTP response containing a JSON-RPC error."""
     return json_response(rpc.build_rpc_error(request_id, code, text), status)
 
 

@@ -98,8 +98,6 @@ def get_transport_fault(message: dict[str, Any]) -> TransportFault | None:
 
 
 class ServerResponse(NamedTuple):
-    """A parsed response from the upstream server, with its raw line."""
-
     message: RpcMessage
     line: bytes
 
@@ -166,7 +164,6 @@ def normalize_id(request_id: object) -> str:
 
 
 def get_object(parent: dict[str, Any], name: str) -> dict[str, Any]:
-    """Return `parent[name]` if it is a dict, otherwise an empty dict."""
     value = parent.get(name)
     return value if isinstance(value, dict) else {}
 
@@ -225,7 +222,6 @@ async def read_lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes | Over
 
 
 def inspect_oversized_line(head: bytes, tail: bytes) -> OversizedLine:
-    """Recover the id and message type from the first and last bytes of an oversized line."""
     request_id = None
     if match := _ID_AT_START.search(head) or _ID_AT_END.search(tail):
         with suppress(ValueError):

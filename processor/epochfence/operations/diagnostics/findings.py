@@ -82,7 +82,6 @@ class DoctorReport:
     findings: list[Diagnosis] = field(default_factory=list)
 
     def add(self, findings: Iterable[Diagnosis]) -> None:
-        """Add findings, and keep the list sorted."""
         self.findings = sorted([*self.findings, *findings], key=_sort_key)
 
     @property

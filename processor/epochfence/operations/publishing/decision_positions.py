@@ -49,7 +49,7 @@ def parse_position_header(message: Message) -> tuple[TopicIds, PublishPosition] 
     headers: dict[str, Any] = dict(message.headers() or ())
     try:
         source, target, seq, offset = (headers.get(POSITION_HEADER) or b"").decode().split(" ")
-        return TopicIds(source, target), PublishPosition(int(seq), int(offset), int(seq))
+        return TopicIds(source, target), PublishPosition(int(seq), int(offset), published_seq=int(seq))
     except ValueError:
         return None
 

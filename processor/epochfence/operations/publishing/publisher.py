@@ -68,7 +68,6 @@ _POLL_TIMEOUT_S = 0.1
 
 
 def publish(settings: Settings, bootstrap: str, options: PublisherOptions, should_stop: Callable[[], bool]) -> int:
-    """Run `publish_topics` and return the total number of records written."""
     return sum(publish_topics(settings, bootstrap, options, should_stop).values())
 
 
@@ -214,7 +213,7 @@ class _OutcomePublisher:
         self._encoder = OutcomeRecordEncoder(max_bytes, schema_id)
         source_id = self._source_log.facts.decisions_topic_id
         path = options.get_state_path(prefix, source_id)
-        target_id = NO_TOPIC_ID if source_id == NO_TOPIC_ID else str(description.topic_id)
+        target_id = NO_TOPIC_ID if source_id == NO_TOPIC_ID else str(description.topic_id)  # a cluster without ids
         topic_ids = f"{source_id} {target_id}"
         store = OutcomeStore(path, topic_ids, stores_results=options.with_answers, schema_id=schema_id, prefix=prefix)
         self._store = stack.enter_context(store)
@@ -232,13 +231,13 @@ class _OutcomePublisher:
         lagging = {partition for partition, offset in positions.items() if offset < ends[partition]}
         self._status.record_start(topic, positions)
         read_to: dict[int, int] = {}
-        seal_filter = SealFilter(topic, decoder, positions)
+        seal_filter = SealFilter(topic, decoder, positions)  # passes only decisions that a checkpoint has confirmed
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
         with (
             closing(reader.consumer),
             closing(EventProducer(sender_config(self._settings, self._bootstrap))) as producer,
         ):
-            reader.assign(
+            reader.assign(  # start early, so that the filter sees the preceding checkpoint
                 {
                     partition: get_lookback_offset(positions[partition], first)
                     for partition, (first, _) in bounds.items()
@@ -279,7 +278,7 @@ class _OutcomePublisher:
         decisions_by_partition: dict[int, list[Decision]] = {}
         for record in records:
             decision = decode_committed(self._source_log.facts.decisions_topic, record, decoder).decision
-            if decision.status is not None:
+            if decision.status is not None:  # None: it concerns no existing call
                 decisions_by_partition.setdefault(record.partition, []).append(decision)
         for partition, decisions in decisions_by_partition.items():
             yield from fetch_input_events(self._source_log, partition, decisions)
@@ -287,6 +286,7 @@ class _OutcomePublisher:
     def _publish_due_calls(self, producer: EventProducer) -> None:
         while not self._should_stop() and (due := self._store.load_due(_WRITE_BATCH_SIZE)):
             errors: list[KafkaError] = []
+            # A summary is None if only the call's undo has been read. The call becomes due again later.
             values = {call_id.encode(): self._encoder.encode(summary) for call_id, summary in due.items() if summary}
             for key, value in values.items():
                 self._produce(producer, key, value, partial(_record_error, errors))

@@ -52,8 +52,6 @@ _SAFE_CODE_PATTERN = re.compile(r"[a-z ]{1,40}(?:: [\w.,: ]{1,200})?")
 
 
 class EventReason(NamedTuple):
-    """The CODE and DETAIL of an event id. Either may be empty."""
-
     code: str = ""
     detail: str = ""
 

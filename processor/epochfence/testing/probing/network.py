@@ -37,7 +37,7 @@ async def check_network_faults(session: ProbeSession) -> None:
     if not session.has_seen_exchange:
         session.results.add_skip(check, f"the tool made no exchange that the probe can break. {advice.COVERAGE_NOTE}")
         return
-    if session.results.findings:
+    if session.results.findings:  # an earlier check has failed
         return
     runner = _NetworkFaultRunner(session)
     try:
@@ -73,8 +73,8 @@ class _NetworkFaultRunner:
         self.injected_count = 0
         self._session = session
         self._tool = session.tool
-        self._can_restore = session.has_reset or session.tool.undo is not None
-        self._exempt: WeakSet[object] = WeakSet()
+        self._can_restore = session.has_reset or session.tool.undo is not None  # the backend's start state
+        self._exempt: WeakSet[object] = WeakSet()  # connections that are never broken
         self._baselines: list[StateChange] = []
         self._baseline_durations_s: list[float] = []
         self._last_baseline_states: tuple[Any, Any] = (None, None)
@@ -98,7 +98,7 @@ class _NetworkFaultRunner:
         completed = [exchange for exchange in reference.exchanges if exchange.has_response]
         selected = _drop_repeated_polls(completed)
         for fault in NetworkFault:
-            disable_keep_alive = fault is NetworkFault.OUTAGE_AFTER_RESPONSE
+            disable_keep_alive = fault is NetworkFault.OUTAGE_AFTER_RESPONSE  # only a new connection can be refused
             for exchange in selected:
                 # The previous fault closed the keep-alive connection. Reopen it with a baseline call, so that the
                 # exchange numbers match the reference.
@@ -226,7 +226,7 @@ class _NetworkFaultRunner:
         before = session.start_state
         state = await self._wait_for_change()
         change = StateChange.between(before, state)
-        steps = session.steps
+        steps = session.steps  # for the report, saved before the baseline calls below clear them
         # The last control call waits as long as the faulted call took, in case the state changes with time alone.
         delays_s = [0.0] * (_CONTROL_CALLS - 1) + [time.monotonic() - self._call_started_s]
         # If the backend accepts no more calls, use the baselines collected so far.
