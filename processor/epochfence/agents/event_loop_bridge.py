@@ -1,8 +1,8 @@
 """Submit work to a fence's call runtime (`Calls`) from any thread or event loop.
 
 The runtime may only be used on the event loop that opened the fence. Connection failures are converted to
-FenceAwayError ("the log is unavailable"). That error and SupersededError must end the agent's run, so they are also
-recorded on the enclosing model calls in case a tool or sub-agent swallows them.
+FenceAwayError ("the log is unavailable"). That error and SupersededError (a newer run has started) must end the agent's
+run, so they are also recorded on the model's enclosing tool calls in case a tool or sub-agent swallows them.
 """
 
 from collections import Counter
@@ -31,9 +31,9 @@ class RuntimeBridge:
     owner: OwnerLoop
     unscoped_calls: dict[object, Counter[str]] = field(default_factory=dict)
     """Per open transaction, how often each tool has been called outside any step, tool or transaction."""
-    waiters_by_key: Counter[str] = field(default_factory=Counter)
+    waiters_by_key: Counter[str] = field(default_factory=Counter)  # how many callers await each keyed call
     step_outcomes: StepOutcomes = field(default_factory=StepOutcomes)
-    show_errors: bool = True
+    show_errors: bool = True  # whether the model sees the messages of undeclared exceptions
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` on the fence's event loop, ahead of any work submitted later."""

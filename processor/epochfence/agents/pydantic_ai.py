@@ -85,10 +85,7 @@ _NOTICE_KEY = "epochfence_note"
 _FILLED_RESULTS_KEY = "epochfence_in_place"
 """Metadata on a new message: the results that were inserted into an older message."""
 _SUCCESSES_KEY = "epochfence_successes"
-"""Response metadata: the call_ids of its calls that were restored as successful.
-
-The bookmark is not enough, because the framework merges consecutive requests and drops their metadata.
-"""
+"""Response metadata: the call_ids restored as successful. A request's bookmark is lost when requests are merged."""
 _NOTICE_FIELD = "note_from_the_program"
 _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
@@ -102,7 +99,7 @@ class FenceCapability(AbstractCapability[Any]):
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
 
-    To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in its `metadata`.
+    To identify a run's turn, set `turn` (its id), `after` (the previous one) and optionally `exclusive` in `metadata`.
     """
 
     _exclusive_run: ExclusiveRun | None = None
@@ -143,6 +140,7 @@ class FenceCapability(AbstractCapability[Any]):
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
+        # `stands` means that its effect may exist.
         calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
         return any(matching.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
 
@@ -162,7 +160,7 @@ class FenceCapability(AbstractCapability[Any]):
             call.tool_call_id,
             args,
             tool=tool,
-            asks=_INTERRUPT_TYPES,
+            asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
             rebuild=_rebuild_result,
             earlier=(lambda: map(_to_renamed_identity, legacy_identities())) if is_renamed else legacy_identities,
             conversation=lambda: ctx.conversation_id,
@@ -171,7 +169,7 @@ class FenceCapability(AbstractCapability[Any]):
         )
         try:
             return await self._fence.around(model_call, lambda: handler(args))
-        except NotDone as error:
+        except NotDone as error:  # the fence's error for a call without a result
             if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
                 raise error.__cause__ from None
             raise ToolFailed(str(error)) from error.__cause__
@@ -197,7 +195,7 @@ class FenceCapability(AbstractCapability[Any]):
         before_prompt: list[ModelMessage] = []
         after_prompt: list[ModelMessage] = []
         for call in additions.calls:
-            messages = before_prompt if call.is_earlier else after_prompt
+            messages = before_prompt if call.is_earlier else after_prompt  # from an earlier turn
             result = await self._restore_result(call, additions, ctx)
             messages += _build_call_messages(call, result, ctx, last_message.instructions)
         if before_prompt:
@@ -224,8 +222,8 @@ class FenceCapability(AbstractCapability[Any]):
     async def _fill_in_results(
         self, unanswered: Sequence[AskedCall], additions: Restored, ctx: RunContext[Any], request: ModelRequestContext
     ) -> str | None:
-        """If a lost result was recovered, complete the last response's open calls and return their results as JSON."""
-        if not additions.in_place:
+        """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
+        if not additions.in_place:  # the recovered results for `unanswered`
             return None
         results = []
         for model_call, call in additions.for_each(unanswered):
@@ -250,7 +248,7 @@ class FenceCapability(AbstractCapability[Any]):
         tool = self._fence.tool_of(_find_tool_function(ctx, call.name))
         # If the name now refers to a different function, replaying would actually execute it.
         if tool is None or tool.name != call.tool:
-            return make_part(additions.left_out(call))
+            return make_part(additions.left_out(call))  # says that the call was done, without its result
         try:
             result = await _replay_through_hooks(call, ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
@@ -334,7 +332,7 @@ def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
 
 def _to_renamed_identity(identity: CallIdentity) -> CallIdentity:
     """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
-    return CallIdentity(identity.call_id, "beside", "inside")
+    return CallIdentity(identity.call_id, "beside", "inside")  # the fixed id parts of such a call
 
 
 def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
@@ -444,7 +442,6 @@ def _is_restored(message: ModelMessage) -> bool:
 
 
 def _find_last_bookmark(messages: Sequence[ModelMessage]) -> tuple[int, str | None]:
-    """Return (message index, bookmark), or (-1, None) if no message has one."""
     for index in reversed(range(len(messages))):
         if bookmark := (messages[index].metadata or {}).get(BOOKMARK):
             return index, bookmark
@@ -530,10 +527,7 @@ def _insert_results(
 
 
 def _reapply_results(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """Reinsert filled-in results from metadata.
-
-    Browsers, and applications that store only `new_messages()`, do not persist edits to older messages.
-    """
+    """Reinsert filled-in results from metadata. Browsers and `new_messages()` omit edits to older messages."""
     for index, message in enumerate(messages):
         stored = (message.metadata or {}).get(_FILLED_RESULTS_KEY)
         if not isinstance(stored, str):
@@ -617,7 +611,9 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     manager: Any = ctx.tool_manager
     call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
-    validated = ValidatedToolCall(call_part, manager.tools[call.name], context, True, dict(call.arguments))
+    validated = ValidatedToolCall(
+        call_part, manager.tools[call.name], context, args_valid=True, validated_args=dict(call.arguments)
+    )
     result = _rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)

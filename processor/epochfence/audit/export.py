@@ -1,7 +1,7 @@
 """Implements `epochfence audit export`: copies a range of the log into Avro files that can be verified offline.
 
 An export has one file per topic-partition, and a manifest that is written last. It contains only whole transactions,
-each of which ends with a checkpoint (the input offsets and hash chain at that point).
+each *sealed* by a final checkpoint (the input offsets and hash chain at that point).
 
 The processor may be running, so each partition is read in this order: epoch table (the current state of each call),
 decisions, inputs. Whatever one of them refers to is then present in the next.
@@ -127,8 +127,6 @@ class _RecordingSchemaLookup:
 
 
 class _ExportFileWriter:
-    """Writes the Avro files and collects their manifest entries."""
-
     def __init__(self, directory: Path, lookup: SchemaLookup, progress: ProgressCallback) -> None:
         self._directory = directory
         self._lookup = lookup
@@ -228,7 +226,7 @@ class _PartitionExport:
         if requested.to_offset is not None:
             stop = min(stop, requested.to_offset)
         preceding = self._find_checkpoint_before(earliest, start)
-        if preceding is None:
+        if preceding is None:  # `begins_after` is None unless the source itself starts mid-log
             self._start_checkpoint = self._end_checkpoint = self._log.partitions[self._partition].begins_after
             return Bounds(earliest, max(start, stop))
         offset, checkpoint = preceding
@@ -246,9 +244,9 @@ class _PartitionExport:
         while end_offset > earliest:
             newest = None
             reader = create_decision_reader(self._log, self._partition)
-            for run in reader.read_runs(Bounds(max(earliest, end_offset - lookback), end_offset)):
-                last = run.decisions[-1]
-                if run.is_sealed and last.decision is not None and last.decision.checkpoint:
+            for transaction in reader.read_runs(Bounds(max(earliest, end_offset - lookback), end_offset)):
+                last = transaction.decisions[-1]
+                if transaction.is_sealed and last.decision is not None and last.decision.checkpoint:
                     newest = (last.offset, last.decision.checkpoint)
             if newest is not None or end_offset - lookback <= earliest:
                 return newest

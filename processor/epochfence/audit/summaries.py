@@ -101,7 +101,7 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
 
 
 def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
-    """Pick the incarnation that an undo call rolls back: by its labels if available, otherwise by time."""
+    """Pick the incarnation that an undo call rolls back: the one that its order label names, otherwise by time."""
     order = parse_undo_order(undo.labels)
     if order is None:
         return _find_incarnation_at(undo.began_ms, calls)
@@ -121,23 +121,20 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
     summaries: list[Story] = []
     latest_by_id: dict[str, Story] = {}
     for decision, event in decisions_and_events:
-        if decision.status is None:
+        if decision.status is None:  # the decision carries no call state
             continue
         summary = latest_by_id.get(decision.call_id)
         if summary is None or not summary.is_continued_by(decision):
             summary = latest_by_id[decision.call_id] = Story(decision.call_id)
             summaries.append(summary)
-        summary.take(decision, event)
+        summary.take(decision, event)  # applies the decision
     return summaries
 
 
 def _read_unmerged(
     log: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
-    """Read the summaries of exactly these call ids.
-
-    If a call opened before `since_ms`, its partition is reread from that point to get the full history.
-    """
+    """Read the summaries of exactly these ids. For a call opened before `since_ms`, reread from its opening."""
     keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
         keys_by_partition.setdefault(partition_for_key(key, log.facts.partition_count), set()).add(key)
@@ -166,7 +163,7 @@ def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_
     if isinstance(history, SearchableHistory):
         records = history.read_by_keys(topic, *bounds, keys)
     else:
-        records = iter(read_sealed(log, partition, bounds))
+        records = iter(read_sealed(log, partition, bounds))  # only complete transactions
     for record in records:
         if record.key in keys:
             yield require_decision(decode_logged_decision(record, decoder), topic, partition)
@@ -174,7 +171,7 @@ def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_
 
 def _fetch_scan_start_ms(log: Archive, partition: int, incarnation: int) -> int | None:
     """Return a timestamp safely before the call opened, or None if its ToolCall is unreadable."""
-    topic = log.facts.input_topics[0]
+    topic = log.facts.input_topics[0]  # tool-calls
     with suppress(AccessError):
         for record in read_records_at(log.partition(partition), topic, [incarnation]):
             return max(0, record.timestamp_ms - MAX_CLOCK_SKEW_MS)
@@ -214,7 +211,7 @@ def read_conversation(log: Archive, conversation: str, within: TimeRange) -> lis
     for _ in range(_MAX_NESTING_DEPTH):
         encodings.append(quote(encodings[-1], safe=":@+=,-._"))
     needles = {encoding.encode() for encoding in encodings}
-    topic = log.facts.input_topics[0]
+    topic = log.facts.input_topics[0]  # tool-calls
     decode = build_event_decoders(log.lookup)[0]
     opened_ms = dict[str, int]()
     offsets = dict[str, list[int]]()

@@ -4,8 +4,8 @@ A ledger is a named append-only list in the log, through which replicas share st
 *head*: the entry count, the log's clock, and whether an append was accepted. `protocol.conventions.ledgers` defines the
 ledger names and entry types.
 
-The state types come from `clients.outcomes`; `Permit` means that the call is still open. A successful call is rolled
-back by a separate *undo call*, whose id is `to_undo_id(call_id)`.
+The state types come from `clients.outcomes`; `Permit` means running, and `Committed` successful. A successful call is
+rolled back by a separate *undo call*, whose id is `to_undo_id(call_id)`.
 """
 
 import asyncio
@@ -86,8 +86,8 @@ def parse_call_kind(call_id: str) -> str:
 def is_settled(state: CallState | None) -> bool:
     """Return whether neither the tool nor its undo has work left. A missing call (None) counts as settled."""
     if isinstance(state, Committed | Failed | Compensated):
-        return not state.unsettled
-    return state is None or isinstance(state, Cancelled | Kept)
+        return not state.unsettled  # set while the effect of another epoch is still being undone
+    return state is None or isinstance(state, Cancelled | Kept)  # Kept: aborted, but an operator kept the effect
 
 
 def has_no_effect(state: CallState | None) -> bool:
@@ -157,10 +157,7 @@ class CallLog:
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def fetch_state(self, call_id: str, *, with_reason: bool = False) -> CallState | None:
-        """Return the call's state, or None if it was never opened or has expired.
-
-        `with_reason` also fetches the reason for an abort, which may require searching the log.
-        """
+        """Return the state, or None if unopened or expired. `with_reason` may search the log for an abort's reason."""
         with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
             return await self._query_state(history, call_id)
 
@@ -219,13 +216,13 @@ class CallLog:
     async def watch_changes(
         self, history: CallHistory, until_s: float = math.inf
     ) -> AsyncGenerator[CallState | None, None]:
-        """Yield the state after each new decision, skipping responses to state queries."""
+        """Yield the state after each new decision, except state queries ("questions") and those without a state."""
         while committed := await (history.next() if until_s == math.inf else wait_for_decision(history, until_s)):
             if committed.decision.status is not None and not committed.decision.is_question:
                 yield require_known(await history.resolve_state(committed))
 
     async def fetch_undo_refusal(self, state: OpenedState) -> str | None:
-        """Return why the call's undo was refused, or None. Refusals from earlier epochs no longer apply."""
+        """Return why the undo was refused, as stored with its lease, or None. Earlier epochs' refusals do not count."""
         lease = await self.ledger(ledgers.undo_leases(to_call_ref(state))).fetch_newest_entry()
         if lease is None or (lease.refused_epoch is not None and lease.refused_epoch < state.epoch):
             return None
@@ -261,10 +258,10 @@ class CallLog:
     async def is_undo_of(self, undo: OpenedState, success: Committed) -> bool:
         """Return False if `undo` targets an older call with the same id. An undo call outlives its target."""
         try:
-            undo_order = parse_undo_order((await self.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
+            target = parse_undo_order((await self.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
         except LogError:
             return True
-        return undo_order is None or undo_order.incarnation == success.incarnation
+        return target is None or target.incarnation == success.incarnation
 
     async def may_have_effect(self, call_id: str) -> bool | None:
         """Return whether the call's effect may still exist, or None if the call is not in the log."""
@@ -329,7 +326,7 @@ class TypedLedger(Generic[EntryType]):
         self._ledger = ledger
 
     async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> LedgerHead | None:
-        """Add an entry. It is not accepted if the ledger is closed, or if its count is not `expect`."""
+        """Add an entry, unless the ledger is closed or its count is not `expect`. `keep_ms` extends its retention."""
         if self._ledger.is_needed_for_undo:
             keep_ms += self._call_log.open_call_keep_ms
         if self._ledger.min_keep_ms and self._call_log.is_expiry_expected:
@@ -374,7 +371,6 @@ class TypedLedger(Generic[EntryType]):
         return [raw.at_ms for raw in await self._client.entries(head, after)]
 
     async def iter_newest_first(self, head: LedgerHead | None) -> AsyncIterator[LedgerRecord[EntryType]]:
-        """Lazily yield the records from `head` back to the oldest."""
         if head is None:
             return
         async for raw in self._client.newest_first(head):

@@ -1,8 +1,8 @@
 """`Calls`, the per-process runtime that runs fenced calls, undoes aborted ones and rolls back conversations.
 
 It wires this package together for `Fence` and the MCP proxy. In its public names, `Ended` is the result of a call,
-`TakenBack` is a rollback report, "take back" means roll back and "give up" means abort. A *finishing* call
-(`in_doubt="finish"`) is completed by lookup or retry instead of being undone after a timeout.
+`TakenBack` is a rollback report, "take back" means roll back and "give up" means abort. A `Call` handles one request, a
+`Run` is one execution of a tool. After a timeout, a *finishing* call is completed by lookup or retry, not undone.
 """
 
 import asyncio
@@ -72,7 +72,6 @@ async def _noop_undo(effect: Effect) -> None:
 
 
 async def _run_in_span(call: Call) -> Ended:
-    """Run the call in an OpenTelemetry span tagged with its call_id and outcome."""
     with tracing.span("call", call.request.tool.name):
         result = await call.run()
         state = outcome_to_state(result.outcome)
@@ -208,7 +207,7 @@ class Calls:
         """
         self._is_closing = True
         for call, task in self._task_by_call.items():
-            if call.is_waiting:
+            if call.is_waiting:  # queued behind other calls, and not opened yet
                 task.cancel()
         await self._services.running_tools.close(self._tools_grace_ms)
 
@@ -259,11 +258,11 @@ class Calls:
 
     def start(self, request: Request) -> Started:
         """Start a request in the background. Use `wait` to get its result."""
-        if self._is_closing and request.outer is None:
+        if self._is_closing and request.outer is None:  # running tools may still make nested calls
             raise ConnectionClosedError
         if request.labels:
             validate_labels(request.labels, request.tool.name)
-        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:
+        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label marks the call as finishing
             limit = MAX_USER_LABELS - 1
             raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
         if request.before is not None and not request.resources:
@@ -320,10 +319,7 @@ class Calls:
         return None if request.task.cancelled() else request.task.result()
 
     def _detach_caller(self, started: Started) -> None:
-        """Handle a caller that has stopped waiting.
-
-        A queued request is cancelled. An open call continues unless `undo_if_cancelled` is set.
-        """
+        """The caller stopped waiting: cancel a queued request, and abort an open call only with `undo_if_cancelled`."""
         call, task = started
         if not task.done():
             call.is_cancelled = True
@@ -335,7 +331,6 @@ class Calls:
             self._apply_cancellation(call)
 
     async def _run(self, call: Call) -> Ended:
-        """Check write permission and ledger support, run the request, and record its metrics."""
         call_result = None
         stopwatch = None
         if RECORDERS and self._is_user_tool(call.request.tool.name):
@@ -457,7 +452,7 @@ class Calls:
 
         `is_lost` receives each request's ledger entry and returns whether its result is missing from the message
         history. `within` is the tool or transaction that encloses the caller. Pass the calls that are then reported to
-        the model to `record_told`.
+        the model to `record_told`. `head` saves a fetch of the ledger, and `reader` is the caller's exclusive run.
         """
         timeout_ms = self._services.wait_timeout_ms
         parent_ids = [] if within is None else [run.lineage.call_id for run in within.chain]

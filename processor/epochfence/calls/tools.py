@@ -29,7 +29,7 @@ _SHORT_SETTLE_MS = 25_000
 class PersonNeeded(NotCompensated):
     """Raise from an undo that no retry can fix. The call is escalated to an operator immediately, with `reason`."""
 
-    remark = ReasonCode.REFUSED
+    remark = ReasonCode.REFUSED  # the reason code in the log
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -101,7 +101,7 @@ class Tool:
     lookup: Callable[[Effect], Awaitable[bytes | None]] | None = None
     idempotent: bool = False
     linger_ms: int = 0
-    target: Callable[[bytes], bytes | None] = bytes
+    target: Callable[[bytes], bytes | None] = bytes  # by default, the arguments themselves
     can_undo: Callable[[Effect, str], Awaitable[bool]] | None = None
     target_scope: str = ""
     in_doubt: InDoubt = "undo"

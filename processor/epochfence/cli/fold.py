@@ -65,7 +65,7 @@ def fold(
     first_error = ""
     try:
         for line in read_stdin_lines(_flush_when_idle):
-            if line is None:
+            if line is None:  # no input is available yet
                 continue
             if not line:
                 line_fold.skip()

@@ -17,11 +17,11 @@ in the same transaction:
 
 A compensator calls `check` with its own token in the transaction that undoes the effect, **even if there is nothing to
 undo**, because the stored token blocks a tool that arrives later. This makes the undo *final* (docs/protocol.md, What
-the participants promise), so the call can safely use `orphans=REPORT`.
+the participants promise), so the call can safely use `orphans=REPORT`, which only reports a result after the undo.
 
-Tokens are compared per call_id. An equal token is accepted, because an epoch may write more than once; the idempotency
-key prevents duplicates. Clusters or topic prefixes that share a database need separate tables, because their call_ids
-may collide.
+A token is (incarnation, epoch): the first rises when a call_id is reused, the second with each timeout. Tokens are
+compared per call_id. An equal one is accepted, because an epoch may write more than once; the idempotency key prevents
+duplicates. Clusters or topic prefixes that share a database need separate tables, because their call_ids may collide.
 """
 
 from collections.abc import Callable, Mapping
@@ -64,8 +64,6 @@ _INFO_KEY = "epochfence.fence_guard"
 
 
 class _CheckedToken(NamedTuple):
-    """The token that `check` has stored in a transaction."""
-
     transaction: "ref[Transaction]"
     guard: "FenceGuard"
     call_id: str
@@ -235,7 +233,6 @@ def _verify_token_on_commit(connection: Connection) -> None:
 
 
 def _on_savepoint_rollback(connection: Connection, _name: str, _context: Any) -> None:
-    """Stop expecting the checked token at the commit, because the rollback may have removed it."""
     checked = _get_checked_token(connection)
     if checked is not None:
         connection.info[_INFO_KEY] = checked._replace(token=None)

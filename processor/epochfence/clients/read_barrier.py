@@ -37,7 +37,6 @@ class ReadBarrier:
         self._progressed.set()
 
     def close(self) -> None:
-        """Record that the reader has stopped, and wake the waiting callers."""
         self._is_closed = True
         self._progressed.set()
 

@@ -123,7 +123,6 @@ async def cancel_and_wait(tasks: Iterable["asyncio.Task[Any]"]) -> None:
         _, pending = await asyncio.wait(pending, timeout=_CANCEL_INTERVAL_S)
 
 
-# ---- legacy aliases --------------------------------------------------------------------------------------------------
-
+# Legacy aliases.
 again_and_again = cluster_retries.retry
 pauses_s = cluster_retries.retry_delays_s

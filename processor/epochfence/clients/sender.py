@@ -44,10 +44,8 @@ _BATCH_BYTES = 1_000_000
 """librdkafka's own default for the largest batch."""
 
 
-class _NumberedRecord(NamedTuple):
-    """An encoded event and the caller's correlation number for it."""
-
-    number: int
+class _PendingRecord(NamedTuple):
+    request_id: int
     record: OutgoingRecord
 
 
@@ -57,7 +55,7 @@ class _CallOutbox:
 
     topic: str
     in_flight: int = 0
-    waiting: deque[_NumberedRecord] = field(default_factory=deque)
+    waiting: deque[_PendingRecord] = field(default_factory=deque)
 
 
 class Sender:
@@ -112,7 +110,7 @@ class Sender:
         """
         if not self._topics.is_write_verified(type(event)):
             self._topics.require_write_access(type(event))
-        outgoing = _NumberedRecord(request_id, self._topics.build_record(event))
+        outgoing = _PendingRecord(request_id, self._topics.build_record(event))
         outbox = self._outboxes.get(outgoing.record.key)
         if outbox is not None and (outbox.waiting or outbox.topic != outgoing.record.topic):
             self._enqueue(outbox, outgoing)
@@ -132,8 +130,7 @@ class Sender:
             self._producer.flush(_FLUSH_STEP_S)
             self._send_ready_calls()
 
-    def _enqueue(self, outbox: _CallOutbox, outgoing: _NumberedRecord) -> None:
-        """Queue an event behind its call's earlier events, and block while the queues are over their limit."""
+    def _enqueue(self, outbox: _CallOutbox, outgoing: _PendingRecord) -> None:
         outbox.waiting.append(outgoing)
         self._waiting_count += 1
         self._waiting_bytes += len(outgoing.record.value)
@@ -152,7 +149,7 @@ class Sender:
                     if not self._produce(outbox.waiting[0]):
                         return  # no room: the call stays first in the order
                 except EpochfenceError as error:
-                    self._on_failure(self._pop_waiting(outbox).number, error)
+                    self._on_failure(self._pop_waiting(outbox).request_id, error)
                     self._fail_waiting(outbox)
                 else:
                     self._pop_waiting(outbox)
@@ -160,7 +157,7 @@ class Sender:
             if not outbox.in_flight and not outbox.waiting:
                 del self._outboxes[key]
 
-    def _pop_waiting(self, outbox: _CallOutbox) -> _NumberedRecord:
+    def _pop_waiting(self, outbox: _CallOutbox) -> _PendingRecord:
         outgoing = outbox.waiting.popleft()
         self._waiting_count -= 1
         self._waiting_bytes -= len(outgoing.record.value)
@@ -168,10 +165,11 @@ class Sender:
 
     def _fail_waiting(self, outbox: _CallOutbox) -> None:
         while outbox.waiting:
-            number = self._pop_waiting(outbox).number
-            self._on_failure(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
+            request_id = self._pop_waiting(outbox).request_id
+            error = ClusterError("not sent, because an earlier event of the same call was not sent")
+            self._on_failure(request_id, error)
 
-    def _produce(self, outgoing: _NumberedRecord) -> bool:
+    def _produce(self, outgoing: _PendingRecord) -> bool:
         """Return False if the producer's buffer is full. Raises UsageError or ClusterError."""
         topic, partition, key, value = outgoing.record
         try:
@@ -183,26 +181,22 @@ class Sender:
         self._outboxes.setdefault(key, _CallOutbox(topic)).in_flight += 1
         return True
 
-    def _on_delivery(self, outgoing: _NumberedRecord, error: KafkaError | None, message: Message | None) -> None:
-        """Report the delivery result, and mark the call as ready once none of its events are in flight."""
-        number, record = outgoing
+    def _on_delivery(self, outgoing: _PendingRecord, error: KafkaError | None, message: Message | None) -> None:
+        request_id, record = outgoing
         outbox = self._outboxes[record.key]
         outbox.in_flight -= 1
         if error is not None:
-            self._on_failure(number, self._topics.translate_delivery_error(record, error))
+            self._on_failure(request_id, self._topics.translate_delivery_error(record, error))
             self._fail_waiting(outbox)
         else:
             offset = None if message is None else message.offset()
             assert offset is not None
-            self._on_ack(Acknowledged(number, record.topic, record.partition, offset))
+            self._on_ack(Acknowledged(request_id, record.topic, record.partition, offset))
         if not outbox.in_flight:
             if outbox.waiting:
                 self._ready[record.key] = None
             elif record.key not in self._ready:
                 del self._outboxes[record.key]
-
-
-# ---- JSON Lines input ------------------------------------------------------------------------------------------------
 
 
 class JsonLinesSender:
@@ -229,7 +223,6 @@ class JsonLinesSender:
         self._failure: tuple[int, EpochfenceError] | None = None
         self._lines_read = 0
         self.acknowledged: Counter[str] = Counter()
-        """Topic -> number of acknowledged events."""
 
     def _create_sender(self, settings: Settings, address: str) -> "Sender | FileSender":
         if not is_file_address(address):
@@ -304,7 +297,6 @@ class JsonLinesSender:
         self._on_ack(ack)
 
     def _record_failure(self, number: int, error: EpochfenceError) -> None:
-        """Store the error with the lowest line number."""
         if self._failure is None or number < self._failure[0]:
             self._failure = (number, error)
 

@@ -98,7 +98,7 @@ class ScenarioJournal:
     ) -> None:
         elapsed_ms = int((time.monotonic() - self._started_s) * 1000)
         snapshot = self._seat_map.get_snapshot(call_id)
-        style = StepStyle.BAD if snapshot.is_ghost else style
+        style = StepStyle.BAD if snapshot.is_ghost else style  # a free seat is recorded as held
         step = ScenarioStep(elapsed_ms, call_id, actor, description, position, snapshot, style)
         self.steps.append(step)
         self._on_step(step)

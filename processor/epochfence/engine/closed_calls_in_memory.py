@@ -215,8 +215,7 @@ class MemoryTable:
     def commit(self) -> None:
         for change in self._staged:
             self._apply(change)
-        # This only resets the per-transaction state.
-        self.abort()
+        self.abort()  # only resets the per-transaction state
 
     def abort(self) -> None:
         """Drop the staged changes. Reschedule the expiring slots, or release them if their calls were removed."""

@@ -102,7 +102,7 @@ class TableTopic:
         if value is None:
             store.remove(call_id)
             return
-        # Fast path: compiled code recognizes ordinary closed calls without building a CallRecord.
+        # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
         closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
         if closed_at_ms is not None:
             store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
@@ -132,7 +132,7 @@ class TableTopic:
         return startup_error(self._topic, self._partition, reason, REBUILD_HINT, TableFaultError)
 
     def is_up_to_date(self, last: Checkpoint) -> bool:
-        """Whether the table's checkpoint is `last`, that of `decisions`. Reads only the end of the topic."""
+        """Whether the table's checkpoint equals `last`, the newest in `decisions`. Reads only the end of the topic."""
         bounds = self._history.bounds(self._topic)
         for start in iter_search_starts(bounds):
             records = self._history.read(self._topic, start, bounds.high_watermark)
@@ -177,7 +177,7 @@ def _to_batch(record: LogRecord) -> KeyValueBatch:
 
 
 def _can_catch_up(base: Checkpoint, last: Checkpoint) -> bool:
-    if base.topic_ids("") != last.topic_ids(""):
+    if base.topic_ids("") != last.topic_ids(""):  # "" stands in for the name of the decisions topic
         return False
     return base == last or 0 < last.seq - base.seq <= _MAX_REPLAY_DECISIONS
 

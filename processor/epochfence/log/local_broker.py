@@ -58,7 +58,7 @@ class BrokerState:
     controller_port: int
     cluster_id: str
     pid: int | None = None
-    token: str | None = None
+    token: str | None = None  # see `is_broker_process`
     internal_port: int | None = None
     """The port of a secure broker's internal listener. None without TLS and SASL."""
 
@@ -70,8 +70,6 @@ def default_directory() -> Path:
 
 
 class BrokerDirectory:
-    """The local broker's data directory and state file."""
-
     def __init__(self, path: Path | None = None) -> None:
         self.path = expand_home(path or default_directory()).resolve()
         self.state_file = self.path / "broker.json"
@@ -155,6 +153,5 @@ def _read_command_line_with_ps(pid: int) -> str:
 
 
 def _reap(pid: int) -> None:
-    """Reap the process if it is an exited child of this one."""
     with suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)

@@ -117,7 +117,7 @@ def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.so
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
         environment = client_environment.build_daemon_environment(config_path)
-        files = files.claim(client_environment.compute_context_digests(environment))
+        files = files.claim(client_environment.compute_context_digests(environment))  # by the client's settings
         daemon_info = files.read_info()
         if daemon_info is None or not daemon_info.is_alive:
             daemon_info = _start_daemon(config_path, files, environment)

@@ -83,6 +83,7 @@ class UnfinishedIndex:
 
     def record_decision(self, record: CallRecord, mark: int) -> None:
         """Update the index from a decision's mark and the resulting call record."""
+        # Reported and flagged effects arrived late and are not undone automatically, so they need an operator.
         if record.closed and not record.has_reported_effect and not record.has_flagged_effect:
             self.entries.pop(record.call_id, None)
             return

@@ -36,12 +36,18 @@ class LineFold:
             parsed = parse_event_line(line, self._offset)
         except LineError as error:
             self.last_error = str(error)
-            placeholder = Input("", 0, self._offset, 0, "")
-            return self._commit(self.partition.decide(None, None, "", True, placeholder, advances_stream_time=False))
+            origin = Input(topic="", partition=0, offset=self._offset, timestamp_ms=0, event_id="")
+            decision = self.partition.decide(
+                event=None, key=None, call_id="", is_correct_partition=True, origin=origin, advances_stream_time=False
+            )
+            return self._commit(decision)
         event = self._fill_defaults(parsed)
         topic = DEFAULT_PREFIX + TOPIC_BY_EVENT_CLASS[type(event)]
-        position = Input(topic, 0, self._offset, parsed.timestamp_ms, event.event_id)
-        decision = self._commit(self.partition.decide(event, event.call_id.encode(), event.call_id, True, position))
+        origin = Input(topic, 0, self._offset, parsed.timestamp_ms, event.event_id)
+        key = event.call_id.encode()
+        decision = self._commit(
+            self.partition.decide(event, key, event.call_id, is_correct_partition=True, origin=origin)
+        )
         if decision.reason in _STATELESS_REJECTIONS:
             rejection = find_fault(event, parsed.timestamp_ms, self.partition.parameters)
             self.last_error = None if rejection is None else rejection.message
@@ -49,7 +55,7 @@ class LineFold:
 
     def _fill_defaults(self, parsed: EventLine) -> Event:
         event = parsed.event
-        if parsed.incarnation_omitted:
+        if parsed.incarnation_omitted:  # default to the current use of the call_id
             assert type(event) is Result or type(event) is Compensation
             record = self.partition.calls.get(event.call_id)
             if record is not None and record.incarnation is not None:

@@ -91,7 +91,6 @@ class ProbeResults:
             self.skipped.setdefault(check, reason)
 
     def add_note(self, note: str) -> None:
-        """Record an observation once."""
         if note not in self.notes:
             self.notes.append(note)
 

@@ -6,7 +6,7 @@ parts, and the `_summarize_*` helpers build short phrases for grouping calls. Th
 
 In `CallView`, "given up" means aborted and "answer" means the tool's result. A fence "finishes" a call whose outcome is
 unknown by obtaining its result instead of undoing it. A "kept" call was aborted, but its effect stays. A block is a
-transaction or rollback, which only groups other calls.
+transaction or rollback, which only groups other calls. A state `is_open` while a program or operator must still act.
 """
 
 import re
@@ -87,7 +87,7 @@ def format_headline(view: CallView) -> str:
         return _KEPT_HEADLINES[view.kept_by]
     if view.state is State.DONE and view.is_finished:
         return "done, finished by the fence"
-    if view.is_under_way:
+    if view.is_under_way:  # the caller has stopped waiting, but the fence has not
         return "running, the fence waits for its answer"
     return str(view.state)
 
@@ -163,7 +163,7 @@ def _summarize_undo_problem(view: CallView) -> str:
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
-        if view.is_reported and view.tool_outcome is Outcome.SUCCESS:
+        if view.is_reported and view.tool_outcome is Outcome.SUCCESS:  # reported: by the tool, after the commit
             return "an effect came after the undo"
         if view.is_reported:
             return "an error came after the undo"
@@ -184,7 +184,6 @@ def find_subject(view: CallView) -> str:
 
 
 def format_labels(view: CallView) -> str:
-    """Format the user's labels and the trace id as `name=value` pairs."""
     hidden = relations.RESERVED_LABELS - {relations.TRACE_ID}
     return " ".join(f"{name}={value}" for name, value in view.labels.items() if name not in hidden)
 
@@ -200,7 +199,6 @@ def _describe_history(view: CallView) -> str:
 
 
 def _end_sentence(text: str, detail: str | None = None) -> str:
-    """Append the optional detail, and a period unless the text already ends a sentence."""
     sentence = f"{text}: {detail}" if detail else text
     return sentence if sentence.endswith((".", "!", "?", "…")) else f"{sentence}."
 
@@ -214,7 +212,7 @@ def _format_elapsed(view: CallView, at_ms: int | None) -> str:
 
 def _describe_tool(view: CallView) -> str:
     """The first sentence without its subject: what the tool did."""
-    if view.given_up_by == "request" or is_undo(view.call_id):
+    if view.given_up_by == "request" or is_undo(view.call_id):  # "request": a rollback
         return "succeeded, and its undo was asked for later."
     if get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
@@ -309,13 +307,12 @@ def _describe_operator_resolution(view: CallView) -> str:
         return _end_sentence(f"{operator} decided that the effect stays", view.note)
     if view.state is not State.UNDONE or view.resolved_by is None:
         return ""
-    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:
+    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # blocks and undo calls have no tool
         return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
     return _end_sentence(f"{operator} recorded that no effect stands", view.note)
 
 
 def _describe_inferred_effect(view: CallView) -> str:
-    """Describe what the results of the tool and its undo imply about the effect."""
     if view.state is not State.DONE and get_block_kind(view.call_id, view.tool) is not None:
         return _TEXT_BY_BLOCK_STATE.get(view.state, "")
     if view.tool_outcome is Outcome.FAILURE and view.state not in (State.FAILED, State.RUNNING):
@@ -323,7 +320,7 @@ def _describe_inferred_effect(view: CallView) -> str:
     if view.state is State.UNDONE and not view.has_undo:
         return "No effect was found."
     if view.state is State.UNDONE:
-        is_sure = view.is_answered or view.opened_at_ms is None
+        is_sure = view.is_answered or view.opened_at_ms is None  # without a result, it may land after the undo
         return "It is undone." if is_sure else f"It is undone, but {_describe_missing_result(view)}."
     if view.state is State.BEING_UNDONE:
         return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."

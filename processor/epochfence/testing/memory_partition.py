@@ -46,7 +46,7 @@ class MemoryPartition:
         snapshot_writer = snapshots.SnapshotWriter(self._restore_snapshot_entries, snapshot_interval)
         decoders = build_event_decoders(NoLookup())
         self._task = PartitionTask(index, topic_metadata, parameters, decoders, state, snapshots=snapshot_writer)
-        self._watchdog = None if grace_ms is None else Watchdog(grace_ms, (), 0.0)
+        self._watchdog = None if grace_ms is None else Watchdog(grace_ms, records=(), now_s=0.0)
         self._decoder = OutputDecoder(NoLookup())
 
     def _restore_snapshot_entries(
@@ -90,7 +90,7 @@ class MemoryPartition:
             pass
         if not self._task.has_uncommitted:
             return []
-        self._task.seal(now_ms, self.log)
+        self._task.seal(now_ms, self.log)  # ends the transaction with a checkpoint
         self.log.commit(now_ms)
         changes = self._task.on_commit().table_changes
         self._records.update(changes.changed)

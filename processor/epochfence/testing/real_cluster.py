@@ -54,7 +54,7 @@ class RealCluster:
 
         Raises ClusterError if the cluster is unreachable.
         """
-        return prove(ClusterSource(self.settings, self.bootstrap_servers), at_rest=False)
+        return prove(ClusterSource(self.settings, self.bootstrap_servers), at_rest=False)  # the processor is running
 
 
 @contextmanager

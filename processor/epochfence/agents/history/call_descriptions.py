@@ -28,7 +28,7 @@ _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the
 
 
 def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
-    path = logged.request.path
+    path = logged.request.path  # the model's tool calls that enclose it, outermost agent first
     tool = tools.get(logged.call.tool)
     return ListedCall(
         call_id=logged.call.call_id,
@@ -36,7 +36,7 @@ def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: boo
         name=path[0].name if path else "",
         tool_call_id=path[0].tool_call_id if path else "",
         arguments=_decode_arguments(logged, tool),
-        stands=stands,
+        stands=stands,  # whether its effect may exist
         outer=logged.request.parent_id,
     )
 
@@ -53,7 +53,7 @@ def format_recalled_call(logged: Seen, tools: Mapping[str, FencedTool]) -> str:
         return f"{call} was called, and has no answer. No effect of it stands."
     if not isinstance(logged.state, Committed):
         return f"{call} was called, and has no answer."
-    if logged.undo is not None:
+    if logged.undo is not None:  # the state of its rollback
         return describe_rollback(call, logged.undo)
     return f"{call} was done. {format_result(logged.state)}"
 
@@ -85,7 +85,7 @@ def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedC
         arguments=_decode_arguments(logged, tool),
         answer=result,
         error=error,
-        is_direct=len(path) == depth + 1 and logged.request.is_direct,
+        is_direct=len(path) == depth + 1 and logged.request.is_direct,  # it is the very tool that the model requested
         note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
     )
 
@@ -132,7 +132,7 @@ def _decode_arguments(logged: Seen, tool: FencedTool | None) -> dict[str, Any]:
     arguments = parse_json_object(logged.call.arguments)
     if tool is not None:
         return tool.by_name(arguments)
-    return {name: value for name, value in arguments.items() if not name.startswith("@")}
+    return {name: value for name, value in arguments.items() if not name.startswith("@")}  # "@" keys are metadata
 
 
 def format_redacted(logged: Seen, tool: FencedTool | None) -> str:

@@ -1,7 +1,8 @@
 """Describe a LangGraph state as a `History`, which `restoring` compares with the log to find lost tool calls.
 
-The *bookmark* is a cursor into the conversation's log, saved in the graph state and on each model reply. Only results
-after it are compared. A *turn* is a user message and everything up to the model's final reply.
+For example, `book` succeeds, but the process dies before the graph saves the result. The log then has a call that the
+history has not *answered*. Only results after the *bookmark* are compared: a cursor into the log, saved in the graph
+state and on each model reply. A *turn* is a user message and everything up to the model's final reply.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -56,30 +57,31 @@ def describe_messages(
     tools: Collection[str] | None,
     stable_count: int,
 ) -> History:
-    """Build the History. The first `stable_count` messages are in final order, and are read only on demand."""
+    """Build the History. The first `stable_count` messages precede the last bookmarked reply, and are read lazily."""
     if stable_count and bookmark not in (None, stored[stable_count].response_metadata[BOOKMARK]):
         stable_count = 0  # the bookmark may belong to one of the skipped messages
     wrapped = wrap_messages(stored[stable_count:])
     messages = [message.item for message in wrapped]
     bookmark, bookmark_index = _locate_bookmark(messages, bookmark)
-    is_only_in_state = bookmark is not None and bookmark_index is None
+    is_bookmark_only_in_state = bookmark is not None and bookmark_index is None
     after_bookmark = messages[bookmark_index:]
     answered = _list_answered_calls(after_bookmark, config)
-    get_results = partial(_get_unverified_results, after_bookmark)
+    get_possible_denials = partial(_get_possible_denials, after_bookmark)
     return History(
         conversation=get_thread_id(config),
         bookmark=bookmark,
         answered=answered,
-        said=LazyList(partial(_list_texts, stored, stable_count, messages)),
+        said=LazyList(partial(_list_texts, stored, stable_count, messages)),  # a notice found here is not repeated
         tool_call_ids=LazyList(partial(_list_tool_call_ids, stored, stable_count, messages)),
-        tools=tools,
+        tools=tools,  # the names of the model's tools, or None for any
         unanswered=ordering.find_unanswered_calls(wrapped),
         successes=_find_restored_successes(stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}),
         turn=_find_turn(stored, config),
-        inserts_earlier_calls=True,
-        messages=() if is_only_in_state else wrapped[bookmark_index:],
-        answers_to=get_results,
-        bypassed=set(filter(get_results, ordering.find_unread_result_ids(wrapped))),
+        inserts_earlier_calls=True,  # lost calls of earlier turns go before the user's message
+        messages=() if is_bookmark_only_in_state else wrapped[bookmark_index:],  # used only for a rewind
+        answers_to=get_possible_denials,
+        # The calls with a possible denial that the model has not read yet.
+        bypassed=set(filter(get_possible_denials, ordering.find_unread_result_ids(wrapped))),
         list_calls=partial(_list_calls, stored),
     )
 
@@ -145,7 +147,7 @@ def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | No
 
 
 def _iter_exchanges_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
-    """Yield each user message and the model's last reply to it, newest first."""
+    """Yield each user message and the model's last reply to it, newest first. Skip what epochfence added."""
     has_reply = False
     for message in reversed(messages):
         kind = _KIND_BY_TYPE.get(message.type)
@@ -170,21 +172,20 @@ _CONTENT_READER = ContentReader[Any](_get_text, _get_attachments, lambda message
 
 
 def _find_restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
-    """Return the call_ids of successful calls that were replayed into the history."""
     successes = set()
     for message in stored:
         for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
             if metadata["success"] and tool_call_id in answered_ids:
-                successes.add(metadata["success"])
+                successes.add(metadata["success"])  # the call_id
     return successes
 
 
 def _may_be_denial(result: ToolMessage) -> bool:
+    """Whether no fenced function is known to have produced the result, as when a user refuses to approve the call."""
     return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
 
 
-def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
-    """Return the contents of a call's results, or [] if all are known to come from a fenced call."""
+def _get_possible_denials(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
     results = [item for item in messages if isinstance(item, ToolMessage) and item.tool_call_id == tool_call_id]
     return [result.content for result in results] if any(map(_may_be_denial, results)) else []
 

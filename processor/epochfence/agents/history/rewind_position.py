@@ -62,7 +62,7 @@ class RetainedHistory:
     """The messages that the application keeps after the rewind."""
 
     turn: TextTurn | None
-    """Digests of the last turn, already salted for comparison with the log."""
+    """Digests, salted like the log's: `request` is the last exchange, and `base` the answered one before it."""
     result_counts: Counter[ToolCallKey]
     messages: Sequence[Message[Any]]
     """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
@@ -72,7 +72,6 @@ class RetainedHistory:
 
     @property
     def dialogue(self) -> list[Message[Any]]:
-        """The messages other than instructions and notices."""
         return [message for message in self.messages if message.kind in _DIALOGUE_KINDS]
 
     @property
@@ -140,7 +139,7 @@ def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lowe
         return without_base if log.receipts else [0]
 
     messages = _slice_last_exchange(history.dialogue)
-    exchange = history.turn.last_retained if history.turn else Exchange("", "")
+    exchange = history.turn.last_retained if history.turn else Exchange(key="", text="")
     requested = _count_requested_calls(messages)
     call_matches = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
     candidates = _filter_by_reply(call_matches or turns, exchange)
@@ -176,7 +175,7 @@ def _match_by_text(
     """Return the turns that match the history's key, plus later turns that a sliding window makes look the same."""
     if history.turn is None:
         return []
-    exchange = history.turn.last_retained
+    exchange = history.turn.last_retained  # skips an unanswered request, which is about to be rerun
     candidates = [turn for turn in candidates if not turn.has_other_attachments(exchange)]
     matches = [turn for turn in candidates if turn.key == exchange.key or _started_from(turn.next_turn, history.turn)]
     if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
@@ -262,7 +261,7 @@ def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCall
             pending.update(_count_requested_calls([message]))
             continue
         for tool_call_id, tool in list(pending):
-            if message.answers in (None, tool_call_id):
+            if message.answers in (None, tool_call_id):  # None: the message is not a tool result
                 completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed
 
@@ -282,7 +281,7 @@ def _reconstruct_turns(log: LoggedConversation) -> list[_LoggedTurn]:
     for call in log.calls:
         calls_per_receipt[bisect_left(ends, call.position)].append(call)
 
-    turns = [_LoggedTurn(0, 0)]
+    turns = [_LoggedTurn(start=0, end=0)]
     for calls, (end, receipt) in zip(calls_per_receipt, [*receipts, (0, None)], strict=True):
         for key, group in groupby(calls, key=lambda call: call.turn_key or call.model_call_id):
             turn_calls = list(group)

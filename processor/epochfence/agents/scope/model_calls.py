@@ -11,19 +11,20 @@ from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, Runnin
 
 
 def unwrap_result(result: Any) -> Any:
-    return result.answer if isinstance(result, ErrorAnswer) else result
+    return result.answer if isinstance(result, ErrorAnswer) else result  # a failure that was returned, not raised
 
 
 def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exception | None) -> list[EnclosedCall]:
     """Return the calls to roll back because the model will not get their results. Also sets `has_failed`."""
+    # A fatal error ends the whole run, and an `asks` error only pauses it for user input.
     if model_call.fatal_error is not None or isinstance(error, model_call.call.asks):
         return []
     model_call.has_failed = error is not None or isinstance(result, ErrorAnswer)
-    direct = [call for call in model_call.fenced_calls if call.is_direct][-1:]
+    last_direct = [call for call in model_call.fenced_calls if call.is_direct][-1:]
     if not model_call.has_failed:
-        return [call for call in direct if call.is_abandoned]
+        return [call for call in last_direct if call.is_abandoned]  # the framework stopped waiting for it
     unfinished = [call for call in model_call.fenced_calls if not call.is_direct and not call.has_ended]
-    return [call for call in (*direct, *unfinished) if call.not_done is None]
+    return [call for call in (*last_direct, *unfinished) if call.not_done is None]  # the others have no result to lose
 
 
 def get_result_or_raise(
@@ -36,8 +37,7 @@ def get_result_or_raise(
         raise not_done from not_done.__cause__ or error
     direct_calls = (call for call in model_call.fenced_calls if call.is_direct)
     last_call = next(reversed(list(direct_calls) or model_call.fenced_calls), None)
-    # Break the reference cycle.
-    model_call.fenced_calls = []
+    model_call.fenced_calls = []  # breaks a reference cycle
     if last_call is not None and last_call.not_done is not None:
         # The model must learn of a possible effect, even if the framework swallowed the error.
         must_report = last_call.is_direct and not last_call.not_done.is_without_effect

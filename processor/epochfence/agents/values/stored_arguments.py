@@ -94,6 +94,6 @@ class StoredArguments:
 
     @property
     def json_values(self) -> dict[str, Any]:
-        """The JSON of every logged argument, including defaults."""
+        """The JSON of every logged argument, including defaults (`form` is a value's JSON)."""
         defaults = {name: default.form for name, default in self.defaults.items() if default is not None}
         return defaults | self.explicit

@@ -59,7 +59,6 @@ class Page(NamedTuple):
 
     @property
     def last_number(self) -> int:
-        """The number of the last page. An empty list has one page."""
         return max(1, ceil(self.total / PAGE_SIZE))
 
     @property
@@ -94,7 +93,7 @@ class PageRenderer:
             charts = build_time_charts(snapshot.counts.over_time, snapshot.counts.width_ms, since_ms, now_ms)
         return render_page(
             "console",
-            served=True,
+            served=True,  # adds the console's search box and links
             snapshot=snapshot,
             max_calls=_DASHBOARD_MAX_CALLS,
             group_command=partial(format_resolve_by_cause, log_options=self._log_options),
@@ -179,5 +178,5 @@ class PageRenderer:
 
 
 def _floor_to_minute(time_ms: int) -> int:
-    """Drop the seconds, so that an idle page does not change on refresh. Times before September 2001 become 0."""
+    """Drop the seconds, so that an idle page does not change on refresh. A `since` must have 13 digits or be 0."""
     return time_ms - time_ms % 60_000 if time_ms >= 10**12 else 0

@@ -25,8 +25,8 @@ from epochfence.protocol.vocabulary import Action, Reason, Verdict
 FindingCallback = Callable[[FindingKind, str], None]
 """Called with (kind, detail) for each violation in the current decision."""
 
-_ACCEPTING_VERDICTS: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})
-_OPENING_VERDICTS: Final = frozenset({Verdict.OPEN, Verdict.FENCE})
+_ACCEPTING_VERDICTS: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})  # SETTLE: an undo after the commit
+_OPENING_VERDICTS: Final = frozenset({Verdict.OPEN, Verdict.FENCE})  # FENCE: cancelled before it opened
 
 
 @mypyc_attr(acyclic=True)
@@ -52,8 +52,6 @@ class _LoggedDispatch:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _TrackedCall:
-    """The state of a call after its last decision."""
-
     incarnation: int | None
     call_seq: int = 0
     live_epoch: int = 0
@@ -101,8 +99,7 @@ class CallInvariantChecker:
 
         With `opened_before_range`, the call's earlier history is unavailable, so the first decision seen is trusted.
         """
-        if decision.call_seq == 0:
-            # The decision does not belong to any call's history.
+        if decision.call_seq == 0:  # the decision belongs to no call's history
             return False
         if opened_before_range and decision.call_id not in self._calls:
             self._start_tracking(decision, offset, timestamp_ms)

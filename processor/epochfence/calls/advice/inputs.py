@@ -29,7 +29,7 @@ async def load_request_inputs(
     inputs = await load_call_inputs(services, request.tool, state, run)
     if run is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
-    if request.identity.is_key:
+    if request.identity.is_key:  # the call has a deduplication key
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Duplicates are only detected within one conversation and parent call, and a retry may have a different parent.
     is_deduplicated = request.tool.finishes and request.conversation is not None and request.outer is None
@@ -38,11 +38,11 @@ async def load_request_inputs(
 
 async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, run: Run | None = None) -> AdviceInputs:
     """Load the inputs that are the same for every caller."""
-    if state.reason == TAKEN_BACK:
+    if state.reason == TAKEN_BACK:  # it succeeded and was rolled back
         return AdviceInputs()
     call_log = services.call_log
     attempts = Attempts()
-    if tool.finishes:
+    if tool.finishes:  # in doubt, it is retried or looked up instead of undone
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
@@ -74,12 +74,12 @@ def _is_standalone(run: Run) -> bool:
 async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
     call_log = services.call_log
     if run is not None and _is_standalone(run):
+        # `shares_uuid`: the undo could also remove the effect of an expired call that had the same key.
         return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
-    if tool.undo is None or has_no_effect(state) or isinstance(state, Escalated | UnderWay):
+    if tool.undo is None or has_no_effect(state) or isinstance(state, Escalated | UnderWay):  # UnderWay: finishing
         return tool.undo is not None
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
-    # The undo could also remove the effect of an expired call that had the same key.
-    if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):
+    if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):  # `shares_uuid`, from the log
         return False
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
 

@@ -1,4 +1,4 @@
-"""Pure decision rules for forward recovery (`in_doubt="finish"`).
+"""Pure rules for forward recovery (`in_doubt="finish"`): a timed-out payment is looked up or retried, not undone.
 
 A call is *in doubt* while an attempt may have had an effect but no result is known. A request *lands* when it takes
 effect at the backend, which can happen up to `settle_ms` after its timeout. `lookup` is the user's function that
@@ -10,7 +10,7 @@ searches the backend for the effect.
    the idempotency key, or `lookup` found nothing after the last request could have landed. `Retry-After` is always
    respected.
 4. If nothing can resolve the call, undo or escalate it. Never guess.
-5. The first outcome in the attempt ledger is final, except that a rollback overrides DROPPED.
+5. The first outcome in `Attempts` (shared through the log) is final, but a rollback overrides DROPPED (unresolved).
 6. An `idempotent` tool that is undone when in doubt can also have several attempts. A repeated request starts one only
    while the call is open, and only after the latest lease has expired.
 
@@ -30,8 +30,6 @@ KEY_LIFETIME_MS = 23 * 3_600_000
 
 
 class FinishOptions(NamedTuple):
-    """The tool options that determine how a call in doubt can be resolved."""
-
     is_idempotent: bool
     has_lookup: bool
     has_undo: bool
@@ -98,7 +96,7 @@ _ACTION_BY_OUTCOME = {
 
 
 def next_step(options: FinishOptions, inputs: FinishingInputs) -> FinishingStep:
-    """Choose the next step for a call that has not committed."""
+    """Choose the next step for a call whose outcome the processor has not committed."""
     if inputs.attempts.outcome is not None:
         return FinishingStep(_ACTION_BY_OUTCOME[inputs.attempts.outcome])
     if inputs.has_result:
@@ -109,8 +107,8 @@ def next_step(options: FinishOptions, inputs: FinishingInputs) -> FinishingStep:
             return FinishingStep(FinishingAction.WAIT, lease_end_ms(inputs.attempts))
         return FinishingStep(FinishingAction.CLOSE)
     # A lookup that found nothing after the last request could have landed proves that there is no effect.
-    settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
-    if not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= settled_ms:
+    lands_until_ms = settled_at_ms(inputs.attempts, options.settle_ms)
+    if not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= lands_until_ms:
         if inputs.can_retry and inputs.now_ms < inputs.attempts.retry_after_ms:
             return FinishingStep(FinishingAction.WAIT, inputs.attempts.retry_after_ms)
         return FinishingStep(FinishingAction.RERUN if inputs.can_retry else FinishingAction.CLOSE)
@@ -179,7 +177,7 @@ def reserved_until_ms(options: FinishOptions, retry_at_ms: int) -> int:
 
 
 def effect_may_remain(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
-    """Whether a fenced call may leave an effect that has not been rolled back, which a repeat would duplicate."""
+    """Whether an aborted call may leave an effect that has not been rolled back, which a repeat would duplicate."""
     return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.DROPPED and not options.has_undo)
 
 

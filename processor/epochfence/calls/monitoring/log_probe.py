@@ -62,7 +62,7 @@ class LogProbe:
         try:
             await self._catch_up()
             self._caught_up_at_s = started_s
-            await require_write_access(self._connection, Result)
+            await require_write_access(self._connection, Result)  # to the topic of this event type
             connection.require_progress()
         except EpochfenceError as error:
             self._outage.record_failure(self, str(error))

@@ -1,10 +1,8 @@
 """Pure rules for which calls a rollback undoes, and in which order.
 
-Terms:
-
 - A *keyed* call is shared by all requests with the same key, and is reference-counted through *holds*. Its *opener*
   (the conversation or parent call that made it) holds it, as does each parent call that reused its result.
-- A *lineage* is the id of the ledger that lists a parent's nested calls. Starting the parent's undo closes that ledger.
+- A *lineage* is the id of the ledger (a list in the log) of a parent's nested calls. Its undo first closes the ledger.
 - A *suspended* run stopped to ask for user input. A later run resumes it under the same lineage.
 
 Rules:
@@ -74,7 +72,7 @@ class LoadedCall(NamedTuple):
     @property
     def is_suspended(self) -> bool:
         """Whether the run stopped to ask for user input. Other settled failures are loaded as NO_EFFECT instead."""
-        return isinstance(self.state, Failed) and not self.state.unsettled
+        return isinstance(self.state, Failed) and not self.state.unsettled  # unsettled: an effect is still being undone
 
     @property
     def is_keyed(self) -> bool:
@@ -101,21 +99,19 @@ class PlanInputs:
     is_closed: dict[str, bool] = field(default_factory=dict)
     """By lineage: whether the undo of the call has begun."""
     holds: dict[str, HoldState] = field(default_factory=dict)
-    """The holds of each keyed call, by call_id."""
+    """The holds of each keyed call, by call_id. `should_undo` means that all were released or overridden."""
     last_released: Sequence[CallListing] | None = ()
     """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
 
 
 class ScopeKind(Enum):
-    ROLLBACK = auto()
-    NESTED_CALLS = auto()
+    ROLLBACK = auto()  # of a conversation's calls
+    NESTED_CALLS = auto()  # of one parent
     ONE_CALL = auto()
     """Undo a call by id, overriding any holds on it."""
 
 
 class RollbackScope(NamedTuple):
-    """What to roll back."""
-
     kind: ScopeKind
     group: str = ""
     """The rollback's own call_id, or the parent's lineage for NESTED_CALLS."""
@@ -216,8 +212,6 @@ class _AncestorCheck(Enum):
 
 
 class _Candidate(NamedTuple):
-    """A call that the traversal has reached, with its position in the undo order."""
-
     listed: CallListing
     position: _EntryOrder
     group: str
@@ -236,8 +230,6 @@ def _to_candidates(
 
 
 class _PlanBuilder:
-    """The state of one `build_plan` pass."""
-
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
         self._inputs = inputs
@@ -294,7 +286,7 @@ class _PlanBuilder:
         elif (holds := self._request_release(loaded, OPENER)) is not None:
             if holds.was_shared:
                 candidate = candidate._replace(group=UNORDERED)  # another request may undo it, at any time
-            if holds.should_undo or self._is_closed(loaded.lineage):
+            if holds.should_undo or self._has_undo_started(loaded.lineage):
                 self._schedule_undo(candidate, loaded)
             else:
                 self._set_step(candidate, loaded, _find_hold_blocker(holds))
@@ -369,7 +361,7 @@ class _PlanBuilder:
         lineage = holder.lineage
         if lineage is None and isinstance(loaded, LoadedCall):
             lineage = loaded.lineage
-        return lineage is not None and self._is_closed(lineage) is True
+        return lineage is not None and self._has_undo_started(lineage) is True
 
     # ---- rule 2: undoing a call releases its nested calls ------------------------------------------------------------
 
@@ -432,10 +424,10 @@ class _PlanBuilder:
                 blocker = Blocker(NotUndoneReason.EXPIRED)  # it may have had a key, and holders
             else:
                 return _AncestorCheck.UNBLOCKED
-        closed = [self._is_closed(link.lineage) for link in path]  # None for a ledger that has not been read yet
-        if any(closed):
+        undos_started = [self._has_undo_started(link.lineage) for link in path]
+        if any(undos_started):
             return _AncestorCheck.UNBLOCKED
-        return _AncestorCheck.PENDING if None in closed else blocker
+        return _AncestorCheck.PENDING if None in undos_started else blocker
 
     # ---- helpers -----------------------------------------------------------------------------------------------------
 
@@ -447,8 +439,8 @@ class _PlanBuilder:
             self._pending.calls[listed.call_id] = listed
         return loaded
 
-    def _is_closed(self, lineage: str) -> bool | None:
-        """Whether the parent's undo has started. If that is unknown, add a pending read and return None."""
+    def _has_undo_started(self, lineage: str) -> bool | None:
+        """Whether the lineage's ledger is closed. If that is unknown, add a pending read and return None."""
         is_closed = self._inputs.is_closed.get(lineage)
         if is_closed is None:
             self._pending.ledgers_to_read[lineage] = None

@@ -97,7 +97,7 @@ def _read_sender_faults(log: Archive, incident: Report, time_window: TimeRange) 
     Decisions are re-read only if the report counted such rejections. Stray records, which are in partitions beyond the
     log's pinned count, are always read.
     """
-    has_faults = any(reason in SENDER_FAULTS for _, reason in incident.decided)
+    has_faults = any(reason in SENDER_FAULTS for _, reason in incident.decided)  # keyed by (verdict, reason)
     if not has_faults and not fetch_strays(log):
         return Rejections()
     skipped = log.partitions.keys() - set(incident.partitions if has_faults else ())

@@ -33,11 +33,8 @@ class SentEvent(NamedTuple):
 
 
 class CatchUpState(NamedTuple):
-    """What a connection reads from the file when it connects or reconnects."""
-
     topic_metadata: TopicFacts
-    positions: dict[int, int]
-    """Partition -> end offset of `decisions`."""
+    positions: dict[int, int]  # the end offsets of `decisions`
     input_ends: dict[tuple[str, int], int]
     missed_decisions: list[DecisionRecord]
     """Decisions about watched calls since the last positions."""
@@ -98,7 +95,6 @@ def read_decisions_from(
 
 
 def _read_contiguous(log: LogFile, partition: int, start: int, end: int) -> list[DecisionRecord]:
-    """Read the decisions at offsets [start, end). Raises LogError on a gap."""
     records: list[DecisionRecord] = []
     expected_offset = start
     for row in log.read_rows("decisions", partition, start, end, fail_if_archived=True):
@@ -155,7 +151,7 @@ def read_decisions_before(
         committed = decode(DecisionRecord(anchor.partition, *row))
         if committed.decision.incarnation == anchor.decision.incarnation:
             newest_first.append(committed)
-            if committed.decision.call_seq == 1:
+            if committed.decision.call_seq == 1:  # the call's first decision
                 break
     oldest_first: list[CommittedDecision] = []
     for committed in reversed(newest_first):
@@ -166,7 +162,7 @@ def read_decisions_before(
 
 
 def read_records_near(anchor: CommittedDecision, lookback: int, log: LogFile) -> list[CommittedRecord]:
-    """Read the records with `anchor`'s call_id among the `lookback` records before it, up to NEARBY_BYTES."""
+    """Read the records with `anchor`'s call_id among the `lookback` before it. A size limit drops the oldest."""
     partition = anchor.partition
     key = anchor.decision.call_id.encode()
     start = max(anchor.offset - lookback, log.start_offset("decisions", partition))

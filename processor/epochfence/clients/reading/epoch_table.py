@@ -140,5 +140,5 @@ def read_call(
         partition = TablePartition(partition_id, log.topic, OutputDecoder(log.schema_lookup))
         for record in log.read(log.fetch_full_spans([partition_id])):
             if record.key == key and key != CHECKPOINT_KEY:
-                partition.apply(record, None)
+                partition.apply(record, predicate=None)
         return next((LocatedCall(partition_id, record) for record in partition.calls()), None)

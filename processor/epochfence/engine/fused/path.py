@@ -106,7 +106,7 @@ class FusedPath:
         if self._partition.get_record(call_id) is not None:
             raise UnusualError
         after = open_call(call_id, self._event, self._partition.seq + 1, input_record.offset, input_record.timestamp_ms)
-        return self._encode_and_store(input_record, key, OPENED, None, after)
+        return self._encode_and_store(input_record, key, OPENED, before=None, after=after)
 
     def _update_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         before = self._partition.get_record(call_id)
@@ -133,7 +133,7 @@ class FusedPath:
         decision = self._writer.encode_call_decision(input_record, key, self._event, template, after)
         self._partition.replace_call(before, after)
         if self._unfinished_index is not None:
-            # For every fast-path transition, `to_snapshot_mark` would return the plain seq.
+            # The index takes a negated seq for an escalating undo failure, but this path never decides one.
             self._unfinished_index.record_decision(after, after.seq)
         self._counts[template.index] += 1
         self._advance(input_record)
@@ -152,7 +152,7 @@ class FusedPath:
         if after is not None:
             if find_ledger_violation(before, after, seq) is not None:
                 raise UnusualError
-            self._partition.replace_ledger(before, after, self._event.timeout_ms)
+            self._partition.replace_ledger(before, after, keep_ms=self._event.timeout_ms)
         self._advance(input_record)
         return decision
 

@@ -84,7 +84,6 @@ class StatusServer(ThreadingHTTPServer):
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Enforce MAX_CONNECTIONS."""
         with self._lock:
             if len(self._connections) >= MAX_CONNECTIONS:
                 return False

@@ -5,8 +5,8 @@ transaction markers, so a decision's offset is its sequence number minus 1. Only
 other processes read concurrently.
 
 - `epoch-table` holds the latest state of each call, like a compacted topic: an update moves the row to a new offset.
-  Its extra columns are `closed_at_ms`, `is_late` and `loan`. The last is a back-reference that replaces a closed call's
-  arguments with their position in its ToolCall event.
+  Its extra columns are `closed_at_ms`, `is_late` (`TableRow.has_late_effect`) and `loan`, a back-reference that
+  replaces a closed (finished) call's arguments with their position in its ToolCall event.
 - Older records of the other topics are compressed in batches, called *packs*.
 - Archiving advances a partition's start offset, but *retains* earlier records that `epoch-table` still needs.
 
@@ -64,7 +64,7 @@ _MIN_BACKREF_BYTES = 48
 
 
 class TableRow(NamedTuple):
-    """A row of `epoch-table`. Checkpoints and undecodable records set only the key and value."""
+    """A row of `epoch-table`. The processor's checkpoint and undecodable records set only the key and value."""
 
     key: bytes
     value: bytes
@@ -92,7 +92,7 @@ class LogFile:
         partitions: int | None = None,
     ) -> None:
         self.path = path
-        with sqlite_fork_guard, translate_file_errors(path):
+        with sqlite_fork_guard, translate_file_errors(path):  # the guard delays fork() while SQLite is in use
             if writable:
                 _create_private_file(path)
                 _wait_for_deleted_wal(path)
@@ -167,13 +167,12 @@ class LogFile:
         # Skip if unchanged, since each fingerprint takes a millisecond to compute.
         if self.set_metadata("schemas of", digest) == digest:
             return
-        stored_keys = {key for _, _, key, _ in self.read_rows(SCHEMAS, 0, 0, MAX_OFFSET)}
+        stored_keys = {key for _, _, key, _ in self.read_rows(SCHEMAS, partition=0, start=0, end=MAX_OFFSET)}
         by_key = {schema_key(text).encode(): text.encode() for text in texts}
         missing = [(key, text) for key, text in by_key.items() if key not in stored_keys]
         self.append(SCHEMAS, 0, [(len(stored_keys) + i, wall_clock_ms(), *pair) for i, pair in enumerate(missing)])
 
     def _create_tables(self, prefix: str, partitions: int) -> None:
-        """Create a table for each partition of each topic, and mark the file as a log of format 1."""
         execute = self._db.execute
         execute("CREATE TABLE about (name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID")
         execute("INSERT INTO about VALUES ('topic prefix', ?)", (prefix,))
@@ -192,14 +191,14 @@ class LogFile:
                 execute(f'CREATE INDEX "closed-{partition}" ON {table} (closed_at_ms)')
                 execute(f'CREATE INDEX "late-{partition}" ON {table} (is_late) WHERE is_late')
         execute(f"PRAGMA application_id = {_APPLICATION_ID}")
-        execute("PRAGMA user_version = 1")
+        execute("PRAGMA user_version = 1")  # the format
 
     @property
     def format(self) -> int:
         return int(self._query_value("PRAGMA user_version"))
 
     def upgrade(self) -> None:
-        """Migrate the tables from format 1 to format 2 in the open transaction, without packing any records."""
+        """Migrate to format 2 in the open transaction. Renames `timestamp_ms` to `time_ms`; packs nothing."""
         if self.format >= FORMAT:
             return
         partitions = self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")
@@ -434,7 +433,6 @@ class LogFile:
     def read_containing(
         self, topic: str, partition: int, start: int, end: int, substrings: Collection[bytes]
     ) -> Iterator[Row]:
-        """Yield the records in [start, end) whose value contains one of the substrings."""
         rows = self._records.read_rows(topic, partition, start, end, substrings=substrings, fail_if_archived=True)
         return self._with_translated_errors(rows)
 
@@ -600,7 +598,6 @@ def _has_wal_data(path: Path) -> bool:
 
 
 def _create_private_file(path: Path) -> None:
-    """Create the file durably with owner-only permissions, unless it exists."""
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     except FileExistsError:

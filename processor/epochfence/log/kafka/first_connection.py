@@ -30,8 +30,7 @@ _POLL_INTERVAL_S = 0.02
 _CONNECTION_LOST = re.compile(r"Disconnected|Local: (?:Broker|Timed out)")
 _TLS_ALERT_TEXT = "SSL alert number"
 """If the cluster refuses a client's certificate, librdkafka reports a transport error with this text."""
-_NO_SASL_TEXT = "not valid in current SASL state"
-"""The error from a listener that does not use SASL."""
+_NO_SASL_TEXT = "not valid in current SASL state"  # from a listener that does not use SASL
 _AUTH_FAILURE_GRACE_S = 1.0
 """After one broker rejects the client, wait this long in case another accepts it."""
 _PROBE_DELAY_S = 0.5

@@ -121,7 +121,6 @@ def fetch_topic_metadata(
 
 
 def connect_and_fetch_metadata(settings: Settings, bootstrap: str) -> TopicFacts:
-    """Call `fetch_topic_metadata` with a temporary admin client."""
     admin = open_admin(settings, bootstrap)
     try:
         return fetch_topic_metadata(admin, reader_config(settings, bootstrap), settings.topic_prefix)

@@ -130,7 +130,7 @@ class ToolAssessment(NamedTuple):
 def _describe_undo(name: str, table: ToolConfig) -> str:
     undo = table.undo or table.undo_new
     if config_mistakes.is_write_back(name, undo, table.undo_arguments):
-        return "written back"
+        return "written back"  # the same tool is called again with the old value
     source = "answer" if uses_root(table.templates, "result") else "arguments"
     return f"by {undo}, from its {source}"
 
@@ -185,7 +185,7 @@ def _assess_tool(
     table = config.tools.get(tool.name)
     guess = None
     proven_keys = None
-    has_undo_settings = table is not None and (table.has_undo or table.before)
+    has_undo_settings = table is not None and (table.has_undo or table.before)  # `before` reads the old value
     if tool.has_effect and tool.name in tools and not has_undo_settings:
         guess = guess_undo(tool, tools)
     if guess is not None:

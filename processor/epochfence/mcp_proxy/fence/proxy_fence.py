@@ -5,7 +5,7 @@ tool's `in_doubt` setting selects how the call is handled:
 
 - "undo": an `UndoableCall` is aborted and undone if it times out or is cancelled.
 - "finish": a `FinishingCall` runs to completion. If its client missed the result, a *repeat* (an identical call) gets
-  it, or it is appended to a later result as a notice.
+  it, or it is appended to a later result as a notice. Each such outcome is tracked as a *delivery*.
 
 A *body* is a call's arguments or result as stored in the log.
 """
@@ -252,7 +252,7 @@ class ProxyFence(SessionFence):
         assert self._undoer is not None
         for call_id, undo in self._undoer.waiting.items():
             if call.call_id in (call_id, to_undo_id(call_id)):
-                return undo.needs_sign_in
+                return undo.needs_sign_in  # False if it waits for a client
         if call.aborted_at_ms is None:
             return False
         return not call.is_escalated or self._runtime.log.now_ms() < call.aborted_at_ms + _UNDO_RETRY_WINDOW_MS
@@ -318,11 +318,11 @@ class ProxyFence(SessionFence):
         """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
             return True
-        if not self.config.finishes:
+        if not self.config.finishes:  # no tool has in_doubt = "finish"
             return False
         if session not in self._prepared_sessions:
             return True
-        if self.config.server.other_tools == "pass":
+        if self.config.server.other_tools == "pass":  # unconfigured tools run unfenced
             return bool(self._finishing.running or self._finishing.deliveries.pending)
         return unconfigured_tools.may_have_effect(session, tool)
 
@@ -344,9 +344,9 @@ class ProxyFence(SessionFence):
         tool_config = self.config.tools.get(request["params"]["name"], self.config.default_table)
         if tool_config.in_doubt == "undo":
             return UndoableCall(session, request, line, tool_config, self.config.server, lambda: self._runtime)
-        ticket = self._order.enqueue(session)
+        ticket = self._order.enqueue(session)  # the session's later calls wait until this is released
         if tool_config.resource or tool_config.before or tool_config.has_undo:
-            # This call may be blocked for a long time, and must not delay the session's later calls.
+            # This call may be blocked by other calls for a long time, and must not delay the session's later ones.
             ticket.release()
         return FinishingCall(session, request, line, tool_config, self.config.server, self._is_blocking, ticket)
 
@@ -363,7 +363,6 @@ class ProxyFence(SessionFence):
             self._finishing.record_abandoned(call)
 
     def set_reading(self, session: Session, request_id: object, *, is_reading: bool) -> None:
-        """Record that a request's response stream was interrupted or resumed."""
         self._finishing.recipients.set_reading(session, request_id, is_reading=is_reading)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
@@ -426,6 +425,7 @@ class ProxyFence(SessionFence):
     def _record_write(self, call: ProxiedCall) -> None:
         """Record an undoable or unfenced write, because a repeat that follows it no longer counts as a retry."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
+            # The empty digest matches no call, so this write differs from all of them.
             self._finishing.recipients.record_write(call.session, digest="", running=self._finishing.running)
 
     async def _handle_finishing_call(self, call: FinishingCall) -> None:
@@ -452,7 +452,7 @@ class ProxyFence(SessionFence):
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
 
     def _on_tool_done(self, call: ProxiedCall) -> None:
-        """A late response may correct an outcome that was already reported to the model."""
+        """Correct an outcome already reported to the model, if a late response proves the status without the log."""
         self._in_flight.discard(call)
         if isinstance(call, FinishingCall) and call.delivery.outcome_ready.done() and call.proven_status is not None:
             self._finishing.deliveries.resolve(call.delivery, call.proven_status, call.payload)
@@ -487,7 +487,7 @@ class ProxyFence(SessionFence):
     async def _explain_delay(self, call: ProxiedCall) -> str:
         if not self._ready.is_set():
             return f"the fence cannot be reached: {self._not_ready_reason}"
-        if call.is_reading_old_state:
+        if call.is_reading_old_state:  # with the tool that `before` names, for the undo
             return f"{call.tool.before} did not answer in time"
         if call.runtime_call is None or not (call.runtime_call.is_waiting or call.runtime_call.call_id):
             return "the log is slow"
@@ -504,7 +504,7 @@ class ProxyFence(SessionFence):
             call_ids.append(call.runtime_call.call_id)
         call_ids += await resources.fetch_latest_claimants(self._runtime, call.resources)
         tool = self._tools[f"{self.config.server.name}/{call.name}"]
-        for target in [*call.targets, tool.target(call.bodies[0])]:
+        for target in [*call.targets, tool.target(call.bodies[0])]:  # the first body is the arguments
             if target is not None:
                 call_ids += self._runtime.unfinished.find_by_target(hash_target(tool, target))
         return call_ids

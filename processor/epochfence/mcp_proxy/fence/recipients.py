@@ -25,9 +25,10 @@ _CANCEL_RACE_WINDOW_S = 5.0
 
 def may_be_same_client(session: Session, delivery: Delivery) -> bool:
     """Whether an identical call from this session could be the original client's repeat."""
+    # `environment` identifies an account. Once its repeat has been rejected, the next one counts as a new call.
     if delivery.age_s > DELIVERY_RETENTION_S or session.account.environment in delivery.refused_for:
         return False
-    if delivery.has_client:
+    if delivery.has_client:  # the original client is still connected
         return delivery.client() is session
     # `lasting` is the account digest that survives token rotation. Calls imported from 0.4.0 have none.
     return session.account.owns(delivery.environment) or delivery.lasting in (session.account.stable_name, None)
@@ -87,7 +88,7 @@ class RecipientTracker:
     def record_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_notice: bool = False) -> None:
         """Record that the response to `request_id` carries this outcome."""
         self._sent_as_notice.discard(delivery)
-        if not session.presence.is_reading(request_id):
+        if not session.presence.is_reading(request_id):  # the client has dropped the response stream
             self._keep_pending(delivery, session, request_id)
             return
         if as_notice:
@@ -126,8 +127,7 @@ class RecipientTracker:
                 del self._unread_notices[delivery]
 
     def _close_race_window(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
-        # A later response may have reused the id.
-        if self._recently_sent.get(key) is sent:
+        if self._recently_sent.get(key) is sent:  # a later response may have reused the id
             del self._recently_sent[key]
 
     def record_new_request(self, session: Session, request_id: object) -> None:

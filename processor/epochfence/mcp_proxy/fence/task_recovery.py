@@ -35,10 +35,7 @@ _RECORD_TIMEOUT_S = 10.0
 
 
 async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
-    """Record which call a task belongs to. Return False if the write fails or times out.
-
-    In that case the client must not receive the task handle, because a later daemon could not recover the task.
-    """
+    """Link a task to its call. If this returns False, withhold the task handle: a later daemon could not recover it."""
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
     call_ref = CallRef(run.call_id, run.incarnation)
@@ -70,7 +67,7 @@ async def recover_task(
     ledger = runtime.log.ledger(task_ledger(server.name, short_digest(task_id)))
     head = await ledger.fetch_head()
     records = [] if head is None else await ledger.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
-    stable_name = session.account.stable_name
+    stable_name = session.account.stable_name  # survives token rotation; `account = []` declares one shared account
     # Candidates may belong to this client under a previous token. Those with its environment certainly are its own.
     candidates = [record.entry for record in records if record.entry.stable_name == stable_name or server.account == []]
     own_entries = [entry for entry in candidates if session.account.owns(entry.environment)]
@@ -88,7 +85,7 @@ async def recover_task(
     # `Permit` means still running. A different incarnation means that the call expired and its id was reused.
     if isinstance(state, Permit) and state.incarnation == incarnation:
         running_state = server_state if server_state.get("status") in RUNNING_STATUSES else task | {"status": "working"}
-        return RecoveredTask(running_state, lambda: runtime.give_up(call_id))
+        return RecoveredTask(running_state, abort=lambda: runtime.give_up(call_id))
     if getattr(state, "incarnation", None) != incarnation:
         state = undo_state = None
     if isinstance(state, Committed) and undo_state is None:

@@ -56,11 +56,9 @@ class ListedTool:
     is_read_only: bool | None = None
     observed: ObservedCalls = NO_OBSERVATIONS
     is_idempotent: bool = False
-    """The server's `idempotentHint`."""
 
     @property
     def name_words(self) -> list[str]:
-        """The words in the tool's name, singularized."""
         return split_singular_words(self.name)
 
     @property
@@ -141,5 +139,4 @@ def as_object(value: Any) -> Mapping[str, Any]:
 
 
 def get_properties(schema: Schema) -> Mapping[str, Schema]:
-    """Return the property schemas of an object schema, by name."""
     return {name: as_object(value) for name, value in as_object(schema.get("properties")).items()}

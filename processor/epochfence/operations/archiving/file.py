@@ -98,8 +98,8 @@ class FileArchiver:
         if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, parameters.retention_ms)
         old_before_ms = now_ms - age_ms
-        steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
-        expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)
+        steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)  # without a recent clock jump
+        expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)  # earlier if blocked
         blocked_by = self._find_blockers(old_before_ms)
         # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
         cutoff_ms = expire_before_ms if blocked_by else steady_ms - age_ms
@@ -116,7 +116,7 @@ class FileArchiver:
     def _find_blockers(self, cutoff_ms: int) -> list[str]:
         """Return the ids of the calls that keep old records from expiring, oldest first.
 
-        These are closed calls with a late effect, and open calls that depend on records from before `cutoff_ms`.
+        These are closed calls whose late effect may remain, and open calls that need records from before `cutoff_ms`.
         """
         # The unary + keeps SQLite from choosing an index on closed_at_ms.
         rows = self._query_table("is_late AND +closed_at_ms < ?", cutoff_ms)
@@ -185,7 +185,7 @@ class FileArchiver:
                 response = ArchiveCommandResult(has_more=self._log.start_offset(topic, partition) > 0)
                 while response.has_more:
                     arguments = encode_command_arguments(number=partition, topic=topic, start=response.result)
-                    response = send_command(archive_commands.SWEEP, arguments)
+                    response = send_command(archive_commands.SWEEP, arguments)  # `result` is where to resume
 
     def _find_end_offset(self, partition: int, cutoff_ms: int) -> int:
         """Return the `decisions` offset to archive up to. The last transaction stays, because startup needs it."""

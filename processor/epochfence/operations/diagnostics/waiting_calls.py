@@ -31,13 +31,11 @@ _SCAN_TIMEOUT_S = 10.0
 
 
 class _CallSummary(NamedTuple):
-    """The parts of a CallRecord that these checks keep in memory."""
-
     partition: int
     call_id: str
     tool: str
     opened_at_ms: int
-    live_since_ms: int
+    live_since_ms: int  # when its current epoch started
     is_undo_overdue: bool
     may_have_effect: bool
     has_late_effect: bool
@@ -121,7 +119,7 @@ def _diagnose_outstanding_effects(
     yield Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, topic, message)
     if report is None:
         return
-    for tool_calls in report.not_final:
+    for tool_calls in report.not_final:  # tools that succeeded after an undo that was declared final
         message = format_non_final_undo_warning(*tool_calls)
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 

@@ -96,7 +96,6 @@ class OutcomeStore:
         self._database.close()
 
     def _initialize(self, config: _StoreConfig) -> None:
-        """Lock the file, create its tables, and apply any change of configuration."""
         with self._transaction() as db:
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
             is_publisher_file = db.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
@@ -111,7 +110,7 @@ class OutcomeStore:
             previous = None if row is None else _StoreConfig.parse(row[0])
             if previous is not None and self._belongs_to_other_log(previous, config):
                 warn_state_reset(self._path)
-                db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))
+                db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))  # not unique to one log
                 previous = None
             # Start over if anything but the schema id has changed.
             if previous is None or previous._replace(schema_id=config.schema_id) != config:
@@ -165,7 +164,7 @@ class OutcomeStore:
                     summary = None
                 if summary is None:
                     summary = Story(decision.call_id)
-                summary.take(decision, event)
+                summary.take(decision, event)  # applies the decision
                 summaries[decision.call_id] = summary
             for summary in summaries.values():
                 self._save_summary(summary)
@@ -181,7 +180,7 @@ class OutcomeStore:
 
     def _save_summary(self, summary: Story) -> None:
         """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
-        if not summary.has_state:
+        if not summary.has_state:  # no decision has set its state yet
             return
         result = summary.answer if self._stores_results else None
         encoded = _SUMMARY_ADAPTER.dump_json(replace(summary, arguments=None, answer=None), exclude_defaults=True)
@@ -237,10 +236,9 @@ def _parse_summary(summary_json: bytes, result: bytes | None) -> Story:
 
 
 def _precedence(summary: Story) -> tuple[bool, bool, int]:
-    has_effect = summary.state in (State.DONE, State.KEPT)
-    return has_effect, summary.state.is_open, summary.seq
+    has_effect = summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
+    return has_effect, summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt
 
 
 def _is_publishable(summary: Story) -> bool:
-    """Return whether the call has completed or was aborted. A call in forward recovery is still running."""
-    return summary.state is not State.RUNNING
+    return summary.state is not State.RUNNING  # a call that is being retried or looked up is still RUNNING

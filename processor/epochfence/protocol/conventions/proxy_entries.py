@@ -22,7 +22,7 @@ class AccountEntry(MappedEntry):
 
 
 def accounts_ledger(call_id: str) -> Ledger[AccountEntry]:
-    """Return the ledger of the accounts that used a key. `call_id` is the key's first id, without an account."""
+    """Return the ledger of the accounts that used a key. `call_id` is derived from the key, without an account."""
     return Ledger(f"accounts/{call_id}", AccountEntry.from_fields)
 
 
@@ -51,12 +51,12 @@ class DeliveryView:
 
     metadata: Fields
 
-    digest = MetadataKey[str]("digest")
+    digest = MetadataKey[str]("digest")  # the same for identical calls
     environment = MetadataKey[str]("environment")
     stable_name = MetadataKey[str | None]("lasting")
     timeout_ms = MetadataKey[int]("timeout_ms")
-    has_write_after = MetadataKey[bool]("has_write_after")
-    refused_for = MetadataKey[list[str]]("refused_for")
+    has_write_after = MetadataKey[bool]("has_write_after")  # the client has made a different write since
+    refused_for = MetadataKey[list[str]]("refused_for")  # environments whose repeat was already rejected once
     replica_id = MetadataKey[str]("by")
     requested_at_ms = MetadataKey[int]("at_ms")
 

@@ -63,8 +63,6 @@ class ProbeStoppedError(PortableError):
 
 
 class ProbeSession:
-    """One probe run: the tool, access to its backend, and the results so far."""
-
     def __init__(
         self,
         invoker: ToolInvoker,
@@ -80,13 +78,13 @@ class ProbeSession:
         self.settle_s = self.tool.settle_ms / 1000
         self.max_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _MAX_LAG_PAST_SETTLE_S)
         self.results = ProbeResults(self.tool.name, self.settle_s)
-        self.refused_overrides = refused_overrides
+        self.refused_overrides = refused_overrides  # arguments that make the backend refuse the call
         self.sibling_overrides = None if self.tool.key is None else sibling_overrides
         self.can_make_sibling = self.tool.key is None or sibling_overrides is not None
-        """Whether an independent second call is possible. With `key=`, equal calls would be deduplicated."""
+        """Whether a sibling (an independent second call) is possible. With `key=`, equal calls are deduplicated."""
         self.sibling_description = "equal arguments" if self.sibling_overrides is None else "another key"
         self.has_reset = reset is not None
-        self.has_seen_exchange = False
+        self.has_seen_exchange = False  # a network request with a response
         self.start_state: Any = None
         """The backend state at the start of the current scenario."""
         self.sent_calls: list[ProbedCall] = []
@@ -132,7 +130,6 @@ class ProbeSession:
         return tuple(self._steps)
 
     def has_failed(self, *checks: ProbeCheck) -> bool:
-        """Return whether any of the checks has failed."""
         return any(check in self.results.failed for check in checks)
 
     def record_step(self, step: str) -> None:
@@ -303,7 +300,7 @@ class ProbeSession:
         arguments = self._arguments | (overrides or {})
 
         async def prepare() -> ProbedCall:
-            call_arguments = await invoke_and_intercept(self._invoker, arguments, None)
+            call_arguments = await invoke_and_intercept(self._invoker, arguments, call=None)
             self._masks.append(call_arguments.redact)
             call = ProbedCall(call_arguments, self._keyed_calls)
             await call.prepare()
@@ -333,7 +330,7 @@ class ProbeSession:
         timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
         if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
-        if call.is_refused and call.stored_result is None:
+        if call.is_refused and call.stored_result is None:  # it declared no effect, and no attempt has succeeded
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
     @contextmanager
