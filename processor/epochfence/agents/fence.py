@@ -5,7 +5,9 @@ that any thread may use: steps and rollbacks for applications, `around` and `mis
 `call_function` for the `@fenced` wrapper.
 
 `NotDone` means that a call produced no result; its message is written for the model. `FenceAwayError` means that the
-log is unavailable. `TakenBack` is a rollback report. A bookmark is an opaque position in a conversation.
+log is unavailable. `TakenBack` is a rollback report. A bookmark is an opaque position in a conversation. A *site* is
+the scope (step, transaction or tool call) from which a call gets its identity. An *exclusive* agent run supersedes the
+older runs of its conversation. `tool.was` lists a tool's former names.
 """
 
 import asyncio
@@ -123,7 +125,7 @@ class Fence(LegacyRunMixin):
         self.tools = tools
         """The tools by name."""
         self._bridge = core
-        self._agent_prefix = agent
+        self._agent_prefix = agent  # such as "shop/", or "" for an unnamed agent
         self._instance_by_tool = owners
         self._monitor = Monitor(core.runtime, agent)
         self._runtime_tools = {name: to_runtime_tool(tool, agent) for name, tool in tools.items()}
@@ -165,8 +167,7 @@ class Fence(LegacyRunMixin):
         Raises UsageError if a function is not decorated with `fenced`, or has no `undo`.
         """
         _validate_close_timeout(close_timeout)
-        # Clear any exit timeout left by a previous fence.
-        limit_wait_at_exit(None)
+        limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
         runtime_tools = [built for tool in tools_by_name.values() for built in build_runtime_tools(tool, agent_prefix)]
@@ -438,13 +439,13 @@ class Fence(LegacyRunMixin):
         call = site.model_calls[0].call
         assert call.exclusive_run is not None
         call.exclusive_run.raise_if_superseded()
-        if call.exclusive_run.conversation is not None:
+        if call.exclusive_run.conversation is not None:  # already registered
             return
         conversation = site.conversation()
         turn = None if call.turn is None else call.turn()
         if conversation is None or turn is None or turn.run is not call.exclusive_run:
             raise UsageError("an exclusive run needs the id of its conversation, and a turn with the same run")
-        await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, None).begin_run()
+        await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
 
     async def missed(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
@@ -523,12 +524,14 @@ class Fence(LegacyRunMixin):
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call. May return a coroutine if the tool is a sync wrapper of an `async def`."""
         loop = find_running_loop() if tool.wraps_coroutine_function else None
+        # Never block the fence's own loop. `returns_awaitable` is set once the wrapper has returned a coroutine.
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._create_call(tool, dict(tool.signature.bind(*args, **named).arguments))
         is_in_transaction = is_in_database_transaction(tool)
         try:
             if loop is not None:
+                # Blocks until the wrapper returns either its result or a coroutine.
                 return call_wrapper(call, call.invocation.build_body(args, named), loop)
             return call.results.get_sync_result(call.run_blocking(call.invocation.build_body(args, named)))
         except NotDone as error:
@@ -582,10 +585,7 @@ def _close_threaded_fence(exit_stack: ExitStack, close_timeout: float | None) ->
 
 
 def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
-    """Validate the tools and return (tools by name, instances by tool name).
-
-    The second dict covers the methods that were passed bound to exactly one instance.
-    """
+    """Validate the tools. Return them by name, and the `self` of each method passed bound to exactly one instance."""
     by_name: dict[str, FencedTool] = {}
     by_name_or_alias: dict[str, FencedTool] = {}
     instances: dict[str, list[object]] = {}

@@ -59,7 +59,7 @@ class Extent(NamedTuple):
     ends_at: ChainHead | None = None
     """The head of the hash chain according to the export's manifest, or None."""
     has_table: bool = True
-    """Whether the epoch table is included. False for an export that ends before the log did."""
+    """Whether the epoch table (the calls' states) is included. False for an export that ends before the log did."""
     table_seq: int | None = None
     """The minimum seq that the epoch table must have reached. None for a live log, whose topic is checked instead."""
 
@@ -201,8 +201,7 @@ def fetch_expected_seqs(log: Archive, partition: int, bounds: Bounds) -> SeqRang
         if extent.begins_after is not None:
             first = extent.begins_after.seq + 1
         elif topic_bounds.earliest == 0:
-            # The topic was never truncated.
-            first = 1
+            first = 1  # the topic was never truncated
     last = None if extent.ends_at is None or bounds.high_watermark < topic_bounds.high_watermark else extent.ends_at.seq
     return SeqRange(first, last)
 
@@ -294,7 +293,6 @@ def read_decisions(archive: Archive, partition: int, within: TimeRange = ALL_TIM
 
 
 def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[Decided]:
-    """Like `read_decisions`, but for a range of offsets."""
     topic = log.facts.decisions_topic
     expected_seqs = fetch_expected_seqs(log, partition, bounds)
     previous_seq = None if expected_seqs.first is None else expected_seqs.first - 1
@@ -377,7 +375,7 @@ def describe_missing_data(log: Archive, partitions: Iterable[int], within: TimeR
     extents = {partition: log.partitions[partition] for partition in ids}
     missing_partitions = format_missing_partitions(log) if ids == sorted(log.partitions) else ""
     missing_start = _format_number_ranges(p for p in ids if extents[p].begins_after is not None or log_starts[p] > 0)
-    missing_end = _format_number_ranges(p for p in ids if not extents[p].has_table)
+    missing_end = _format_number_ranges(p for p in ids if not extents[p].has_table)  # the export ends early
     descriptions = []
     if missing_partitions:
         descriptions.append(f"partitions {missing_partitions} are missing")

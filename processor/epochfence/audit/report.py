@@ -5,7 +5,6 @@ use is one entry per call. Durations are measured between the broker timestamps 
 processor does not inflate them. Durations that started before the range are not measured.
 
 The report lists:
-
 - Late results, which arrived after their epoch (attempt) was fenced off by a newer one.
 - Orphaned effects: rejected results that indicate a possible side effect.
 - Unsettled calls, whose orphaned effect still awaits compensation, and escalated calls, which await an operator.
@@ -578,7 +577,7 @@ class _CallInRange:
     epoch_start_ms: dict[int, int] = field(default_factory=dict)
     unsettled_since: _WaitStart | None = None
     escalated_since: _WaitStart | None = None
-    reported_since: _WaitStart | None = None
+    reported_since: _WaitStart | None = None  # see `Report.reported`
     pending_orphans: int = 0
     """Orphaned effects that have not been compensated yet."""
     compensation_offset: int | None = None
@@ -592,6 +591,7 @@ class _CallInRange:
             self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
         if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
             self.compensation_offset = decision.input.offset
+        # WRONG_INCARNATION means that the effect belongs to another call with the same id.
         if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
             self.pending_orphans += 1
         now = _WaitStart(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
@@ -643,7 +643,7 @@ class _PartitionTally:
         report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
-        tracked = self._update_call(decided) if decision.call_seq else None
+        tracked = self._update_call(decided) if decision.call_seq else None  # 0: the decision belongs to no call
         call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
             _record_occurrence(self._orphans, call, decided)
@@ -678,7 +678,7 @@ class _PartitionTally:
     def _update_call(self, decided: Decided) -> _CallInRange:
         decision = decided.decision
         call = self._calls.get(decision.call_id)
-        if call is None or not call.view.is_continued_by(decision):
+        if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
             if call is not None:
                 self._count_final_state(call)
             self._count_new_call(decision)
@@ -692,7 +692,7 @@ class _PartitionTally:
         return call
 
     def _count_new_call(self, first: Decision) -> None:
-        if first.call_seq > 1:
+        if first.call_seq > 1:  # call_seq numbers a call's decisions from 1
             self._report.opened_before += 1
         elif first.verdict is Verdict.OPEN:
             self._report.opened += 1
@@ -722,13 +722,12 @@ class _PartitionTally:
             calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
 
     def _record_late_result(self, call: CallName, tracked: _CallInRange | None, decision: Decision) -> None:
-        """Count a late result, with the time since its epoch was fenced if that lies in the range."""
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
         fenced_ms = None
         if tracked is not None and decision.epoch is not None:
-            fenced_ms = tracked.epoch_start_ms.get(decision.epoch + 1)
+            fenced_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
         key = call.call_id, call.incarnation
         previous = self._late_results.get(key)
         longest_ms = None if previous is None else previous.latest_ms

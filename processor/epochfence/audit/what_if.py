@@ -140,10 +140,7 @@ class Change:
 
 
 def parse_position(text: str, archive: Archive) -> Position:
-    """Parse `TOPIC:PARTITION:OFFSET`. The topic's prefix is optional.
-
-    Raises UsageError if the text is malformed, or does not name an input partition of the log.
-    """
+    """Parse `TOPIC:PARTITION:OFFSET` (topic prefix optional). Raises UsageError unless it names an input partition."""
     topic, *numbers = text.split(":")
     if len(numbers) != 2 or not all(number.isascii() and number.isdecimal() for number in numbers):
         raise UsageError(f"{text!r} is no TOPIC:PARTITION:OFFSET, as in results:0:17")
@@ -236,8 +233,7 @@ class CallDifference:
 
 
 Totals = Counter[str]
-"""Counts of each verdict, and of `DISPATCH CALL`, `DISPATCH COMPENSATE`, `orphaned effects` and `double
-compensations`."""
+"""Counts of each verdict, `DISPATCH CALL`, `DISPATCH COMPENSATE`, `orphaned effects` and `double compensations`."""
 
 
 @dataclass
@@ -425,7 +421,7 @@ class _PartitionComparison:
         self._calls_missing_input = set()
 
     def _find_input(self, decision: Decision) -> FoldInput | None:
-        """Return the decision's input, or None if it was deleted or erased, or its schema is no longer available."""
+        """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
         if decision.reason is Reason.REPAIRED:
             # A repair skips deleted records and has no event.
             return None
@@ -440,6 +436,7 @@ class _PartitionComparison:
             return None
         if fold_input is None or fold_input.event is not None or decision.reason is Reason.UNDECODABLE:
             return fold_input
+        # The processor decoded this record, but the replay cannot.
         if describe_unknown_schema(fold_input.record.value, self._log.lookup) is not None:
             return None
         return fold_input
@@ -458,7 +455,7 @@ class _PartitionComparison:
         self._unseen_positions.discard(position)
         self._replay_baseline(decision, fold_input)
         if position in change.without:
-            self._compare(decision, None)
+            self._compare(decision, computed=None)
         elif change.move is not None and position == change.move.what:
             if self._advanced_decision is None:
                 self._deferred_event = (decision, fold_input)
@@ -475,7 +472,7 @@ class _PartitionComparison:
                 return True  # it belongs to no call
             self._calls_missing_input.add(call_id)
         elif call_id not in self._calls_missing_input:
-            if decision.call_seq < 2 or call_id in self._baseline.calls:
+            if decision.call_seq < 2 or call_id in self._baseline.calls:  # call_seq numbers a call's decisions from 1
                 return False
             if not self._starts_mid_log and call_id not in self._skipped_calls:
                 raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
@@ -518,7 +515,7 @@ class _PartitionComparison:
             moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
             if moved_input is None:
                 raise UsageError(f"there is no record at {moved}")
-            self._advanced_decision = self._replay_modified(moved_input, None)
+            self._advanced_decision = self._replay_modified(moved_input, logged=None)
 
     def _compare(self, logged: Decision, computed: Decision | None) -> None:
         baseline = _to_judgement(logged)

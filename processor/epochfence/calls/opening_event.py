@@ -64,7 +64,6 @@ def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
 
 
 def _build_labels(request: Request, identity: Identity, run_number: int, lineage: Lineage | None) -> dict[str, str]:
-    """Combine the user's labels with those that link the call to its conversation, parent and key."""
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
         labels[relations.CONVERSATION_LABEL] = to_label(request.conversation)

@@ -11,6 +11,9 @@ A call has one or more *runs*, each with its own call_id. A request visits them 
    that is still needed, waits for the undo and goes to the next run if the effect is gone.
 7. Rules 5 and 6 start no run if the same agent step has since had another effect. For example, if booking hotel A
    failed and the step booked hotel B instead, replaying the step must not book A too.
+
+`Committed` is a success, `Failed` a failure without effect, and `Permit` a call in flight. An aborted run is
+`Compensating`, then `Compensated` or `Escalated` to an operator. It is `UnderWay` if its result may still be kept.
 """
 
 from dataclasses import dataclass, replace
@@ -78,19 +81,19 @@ def choose_action(completed: CompletedRun) -> RunAction:
     """Apply rules 2 to 7. After WAIT_FOR_UNDO or CHECK_STEP, update `completed` and call this again."""
     if completed.is_expired:
         return RunAction.REOPEN_RUN
-    if isinstance(completed.outcome, Committed) and completed.undo is None:
+    if isinstance(completed.outcome, Committed) and completed.undo is None:  # rule 2
         return RunAction.RETURN_OUTCOME
     if isinstance(completed.outcome, Failed):
         kind = parse_no_effect_reason(completed.outcome.payload).kind
-        if kind is NoEffectKind.DUPLICATE:
+        if kind is NoEffectKind.DUPLICATE:  # rule 4
             return RunAction.FOLLOW_DUPLICATE
-        if kind is not NoEffectKind.REFUSED:
+        if kind is not NoEffectKind.REFUSED:  # rule 3
             return RunAction.NEXT_RUN
-    elif not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):
+    elif not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):  # rule 6
         return RunAction.RETURN_OUTCOME
     elif not has_no_effect(completed.effective_state):
         return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
-    if completed.has_step_advanced is None:
+    if completed.has_step_advanced is None:  # rule 7
         return RunAction.CHECK_STEP
     return RunAction.RETURN_OUTCOME if completed.has_step_advanced else RunAction.NEXT_RUN
 

@@ -4,7 +4,8 @@ The log decides a call's outcome. `Run` tracks what only this process knows: whe
 raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
 
 A *lookup* is the user's function that recovers a lost result from the backend. A *finishing* call (`in_doubt="finish"`)
-is completed by lookup or retry instead of being undone at its deadline.
+is completed by lookup or retry instead of being undone at its deadline. A *claim* locks a resource that the tool will
+modify.
 """
 
 import asyncio
@@ -92,7 +93,7 @@ class Run:
         """For a keyed call: whether an expired call with the same UUID may have an effect. None until checked."""
         self.unlogged_arguments: dict[int, object] = {}
         """Argument values of this call and its nested calls that must stay out of the log, keyed by `id()`."""
-        self.incarnation = -1
+        self.incarnation = -1  # the offset of the ToolCall, once the call has opened
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
         self.nested_call_ids: list[str] = []
@@ -116,7 +117,6 @@ class Run:
         self._record_heartbeat = record_heartbeat
 
     def apply(self, event: RunEvent) -> RunPhase:
-        """Apply the event and return the new phase."""
         self.is_aborted |= event is RunEvent.ABORTED
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
@@ -198,7 +198,7 @@ class Run:
 
     def heartbeat(self) -> None:
         """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
-        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
+        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:  # `longest_ms` is the effective maximum
             return
         now_s = self._loop.time()
         self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._max_deadline_s)

@@ -104,7 +104,6 @@ def require_existing_log(settings: Settings) -> None:
 
 
 def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:
-    """Open the export in `from_dir` if given, otherwise the live log."""
     if from_dir is not None:
         if bootstrap_servers is not None or prefix is not None:
             raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
@@ -117,7 +116,7 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     if is_file_address(address):
-        configure_logs_lazily(logging.INFO, None)
+        configure_logs_lazily(logging.INFO, stream=None)
     else:
         # librdkafka emits its own log messages, so setup cannot be deferred.
         configure_logs()
@@ -127,10 +126,7 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
 def fetch_tools_without_undo(
     calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None
 ) -> set[str]:
-    """Return the tools of these calls that have no undo, or an empty set if the log is unreadable.
-
-    Each call is given as (tool, call_id, any timestamp in its lifetime).
-    """
+    """Each call is (tool, call_id, any timestamp in its lifetime). Returns an empty set if the log is unreadable."""
     try:
         return find_tools_without_undo(open_live_log(bootstrap_servers, prefix), calls)
     except EpochfenceError:

@@ -229,6 +229,7 @@ def status(
     configure_logs()
     statuses = asyncio.run(config_status.fetch_statuses(file))
     _print_statuses(statuses, as_json=as_json)
+    # `waits` says what blocks a call's undo, and `why` is the error of an unreadable config or log.
     if any(call.state == config_status.STATE_ESCALATED or call.waits for report in statuses for call in report.calls):
         raise typer.Exit(1)
     if any(report.why is not None for report in statuses):
@@ -290,7 +291,7 @@ def probe(
     if not undo_probe.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
         typer.echo(f"  name a call that reads it with --read\n\n{undo_probe.build_report()}")
-        raise typer.Exit(int(undo_probe.undo_tool is None))
+        raise typer.Exit(int(undo_probe.undo_tool is None))  # fail if the undo was only a guess
     typer.echo(f"  nothing was left: the state reads as before the call\n\n{undo_probe.build_report()}")
     undo_probe.save_proof()
     if undo_probe.undo_tool is None:
@@ -339,7 +340,6 @@ def _print_assessments(
 
 
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
-    """Print the open calls of each config."""
     from epochfence.cli._line_printer import Cell, LinePrinter, format_utc_time
 
     printer = LinePrinter()

@@ -7,8 +7,8 @@ Delivery is at least once, even across crashes:
 2. Until then, the saved read position stays at that decision, so a restart reads it again.
 3. Nothing is delivered before the reader has caught up, because a later decision may have closed the call.
 
-An *all-clear* reports that an escalated call has closed, with the same guarantee. It is opt-in (`with_all_clear`),
-because a callback written for an earlier release would mistake it for an alert.
+An *all-clear* reports that an escalated call has closed (was undone or kept), with the same guarantee. It is opt-in
+(`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
 """
 
 import asyncio
@@ -49,8 +49,6 @@ _RETRY_MAX_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class _WithAllClear:
-    """A callback that routes alerts and all-clears to separate functions."""
-
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
 
@@ -133,9 +131,9 @@ class AlertNotifier:
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
         view = self._escalated.get(decision.call_id)
-        if view is None or not view.is_continued_by(decision):
+        if view is None or not view.is_continued_by(decision):  # untracked, or its call_id was reused
             self._apply_untracked(committed)
-        elif view.take(decision):
+        elif view.take(decision):  # applies it, and returns whether the state changed
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
@@ -145,7 +143,7 @@ class AlertNotifier:
         an all-clear, unless this process has read its history from the abort onward.
         """
         decision = committed.decision
-        state = state_after(decision)
+        state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
             view = self._escalated[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
@@ -238,7 +236,6 @@ class AlertNotifier:
         return not self._unattempted or committed.decision.call_id in self._unattempted
 
     async def _attempt_delivery(self, committed: CommittedDecision) -> bool:
-        """Return whether delivery succeeded."""
         call_id = committed.decision.call_id
         try:
             is_delivered = await self._deliver(committed)
@@ -298,6 +295,7 @@ async def fetch_summary(connection: Connection, committed: CommittedDecision) ->
         async with timeout(_HISTORY_TIMEOUT_S):
             if incarnation is not None:
                 summary.take_tool_call(await connection.tool_call(committed.partition, incarnation))
+            # The lambda is the stop condition, so all of them are read.
             for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):
                 summary.take(earlier.decision)
     summary.take(committed.decision)

@@ -80,7 +80,6 @@ def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _json_default(value: Any) -> Any:
-    """The `default` hook of `json.dumps`."""
     # Imported lazily, because Pydantic would double the import time of the clients.
     from pydantic import BaseModel
     from pydantic_core import PydanticSerializationError, to_jsonable_python
@@ -108,10 +107,7 @@ def _sort_by_json(items: Iterable[Any]) -> list[Any]:
 
 
 def _sort_dumped_sets(value: Any, dumped: Any) -> Any:
-    """Return `dumped`, Pydantic's JSON form of `value`, with every list that came from a set sorted.
-
-    Both are walked in parallel, because only `value` shows which lists were sets.
-    """
+    """Return `dumped`, Pydantic's JSON form of `value`, after sorting each list that is a set in `value`."""
     from pydantic import RootModel
 
     if isinstance(value, RootModel):
@@ -157,10 +153,7 @@ def _unwrap_callable(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _validate_return_type(function: Callable[..., Any], name: str) -> bool:
-    """Raise UsageError for a generator function or an unserializable return annotation.
-
-    Returns False if the annotation cannot be resolved yet, in which case the check must not be cached.
-    """
+    """Raise UsageError for a generator or an unserializable return type. Return False if it cannot be resolved yet."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
     if hasattr(function, "__wrapped__"):

@@ -125,7 +125,7 @@ class EventSerializer(Serializer):
             if isinstance(body := fields.get(name), bytes):
                 fields[name] = {"base64": base64.b64encode(body).decode()}
         try:
-            return parse_event_line(json.dumps(fields).encode(), 0, now_ms=wall_clock_ms()).event
+            return parse_event_line(json.dumps(fields).encode(), line_index=0, now_ms=wall_clock_ms()).event
         except (LineError, TypeError, ValueError) as error:
             raise SerializationError(str(error)) from None
 
@@ -150,7 +150,7 @@ class _LazySchemaLookup:
         return TopicSchemaLookup(settings, bootstrap, open_admin(settings, bootstrap))
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        self._lookup.records_arrived()
+        self._lookup.records_arrived()  # clears its cached misses
         return self._lookup.by_fingerprint(fingerprint)
 
     def by_registry_id(self, schema_id: int) -> str | None:

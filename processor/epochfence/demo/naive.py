@@ -34,8 +34,6 @@ _POLL_INTERVAL_S = 0.02
 
 @dataclass(frozen=True)
 class ScenarioContext:
-    """The state shared by a scenario's participants."""
-
     settings: Settings
     """Has a `topic_prefix` unique to this scenario."""
     bootstrap: str
@@ -64,7 +62,6 @@ class Participant:
         """Run time-based work. Called after every poll."""
 
     def send(self, event: Event) -> DemoRecordPosition:
-        """Produce an event, wait for the acknowledgement, and return its position."""
         delivery_reports: list[KafkaError | DemoRecordPosition] = []
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
@@ -161,6 +158,7 @@ class NaivePlanner(Participant):
         for call_id, (deadline, offset) in list(self._deadlines.items()):
             if time.monotonic() >= deadline:
                 del self._deadlines[call_id]
+                # The epoch is None, and the offset is the incarnation.
                 event = Timeout(_new_id(), call_id, None, offset, Cause.DEADLINE, "planner", wall_clock_ms())
                 description = "deadline is over: asks to compensate"
                 self.context.journal.record_action(call_id, "planner", description, send=partial(self.send, event))
@@ -206,8 +204,6 @@ class NaiveTool(Participant):
 
 
 class NaiveCompensator(Participant):
-    """Frees the seat whenever a call times out."""
-
     topics = ("timeouts",)
 
     def handle(self, event: Timeout, position: DemoRecordPosition) -> None:

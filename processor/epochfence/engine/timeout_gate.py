@@ -52,14 +52,10 @@ class _Barrier(NamedTuple):
 
 
 def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
-    """Return the inputs that could hold a reply for the epoch being timed out.
-
-    Epoch 1 runs the tool, so only a result can reply. A Timeout with NO_INCARNATION is a state query and awaits
-    nothing.
-    """
-    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:
+    """Return the inputs that could hold a reply for the epoch being timed out."""
+    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:  # the latter is only a state query
         return ()
-    return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS
+    return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS  # epoch 1 runs the tool, so only a result can reply
 
 
 def may_hide_earlier_reply(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
@@ -85,7 +81,7 @@ class TimeoutGate:
 
         `ends` covers the reply inputs that the merge considers fully fetched.
         """
-        self._merge.hold_from(TIMEOUTS_INDEX, None)
+        self._merge.hold_from(TIMEOUTS_INDEX, None)  # release all
         self.waiting_since_s = None
         timeouts = self._merge.get_records(TIMEOUTS_INDEX)
         uncertain_ends = {

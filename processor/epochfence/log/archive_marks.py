@@ -38,10 +38,7 @@ _CUT_EVENT_ID_PREFIX = "archive after:"
 
 
 def needs_only_newest_entry(call_id: str) -> bool:
-    """Return whether archiving may remove all old entries of this ledger except the newest.
-
-    Such ledgers can stay in use for years.
-    """
+    """Whether archiving may remove all but the newest entry of this ledger, which can stay in use for years."""
     return call_id.startswith(_NEWEST_ONLY_PREFIXES)
 
 
@@ -50,16 +47,13 @@ def is_archive_mark(ledger_name: str, body: bytes) -> bool:
 
 
 def reconstruct_ledger_record(response: LedgerResponse, event: Event, position: Input) -> CallRecord:
-    """Rebuild a partly archived ledger's table record as it was just before the entry in `response`.
-
-    The opening time is unknown and set to 0.
-    """
-    record = cancelled(event, position, response.previous_seq)
+    """Rebuild a partly archived ledger's table record as it was just before the entry in `response`."""
+    record = cancelled(event, position, response.previous_seq)  # used as a blank record
     record.call_id = to_table_key(event.call_id)
-    record.opened_at_ms = 0
+    record.opened_at_ms = 0  # unknown
     record.incarnation = response.state.incarnation
-    record.live_epoch = response.state.entry_count - 1
-    record.commit_seq = response.previous_seq or None
+    record.live_epoch = response.state.entry_count - 1  # a ledger stores its entry count here
+    record.commit_seq = response.previous_seq or None  # and the seq of its newest entry here
     return record
 
 

@@ -50,25 +50,22 @@ _CHUNK_BYTES = 1 << 16
 
 
 class Daemon:
-    """Accepts client connections and runs a `Session` for each."""
-
     def __init__(self, config_path: Path, config: Config, files: DaemonFiles) -> None:
         self._config_path = config_path
         self._config = config
         self._files = files
         self._fence: asyncio.Future[ProxyFence] = asyncio.get_running_loop().create_future()
         self._client_tasks = RunningTasks()
-        self._fenced_tasks_by_account: dict[str, dict[str, TrackedTask]] = {}
-        self._lingering_servers = LingeringServers()
+        self._fenced_tasks_by_account: dict[str, dict[str, TrackedTask]] = {}  # MCP tasks, which can outlive a session
+        self._lingering_servers = LingeringServers()  # servers that outlive their clients
         self._undo_sessions = UndoSessionPool(config.server)
 
     async def run(self, listener: socket.socket) -> None:
-        """Serve clients until the daemon has been idle for `IDLE_TIMEOUT_S`."""
         # Stop any servers left behind by a killed daemon.
         orphan_cleanup = asyncio.gather(*map(stop_orphaned_group, self._files.server_pids.glob("*")))
         accept_task = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load_fence()
-        # They must exit before the fence undoes their calls, or an effect could land after its undo.
+        # The orphaned servers must exit before the fence undoes their calls, or an effect could land after its undo.
         await orphan_cleanup
         fence_task = asyncio.create_task(fence.run())
         # Clients connect under the start lock, so holding it keeps them out between the last idle check and shutdown.
@@ -118,7 +115,6 @@ class Daemon:
             self._client_tasks.spawn(self._serve_client(client_socket))
 
     async def _serve_client(self, client_socket: socket.socket) -> None:
-        """Read the client's handshake, run its session, and send it an exit status."""
         loop = asyncio.get_running_loop()
         try:
             stderr_fd, *inherited_fds = await loop.run_in_executor(None, _receive_fds, client_socket)
@@ -177,6 +173,7 @@ class Daemon:
         config = read_config(self._config_path)  # the file may have changed
         warnings = ConfigWarnings(self._config_path, config, self._files, warn)
         warnings.report_static_mistakes()
+        # An account is derived from the client's credentials. Results and undos never cross accounts.
         account = await asyncio.get_running_loop().run_in_executor(None, identify_account, config.server, handshake)
         server = create_server(config.server, handshake)
         await self._lingering_servers.wait_for_closing(account)
@@ -239,7 +236,6 @@ def _warn(stderr_fd: int, line: str) -> None:
 
 
 async def _relay_client_input(reader: asyncio.StreamReader, session: Session, linger_s: float) -> None:
-    """Feed the client's lines to the session until the client disconnects."""
     drain_task: asyncio.Task[None] | None = None
     with suppress(ConnectionError):
         async for line in read_lines(reader):
@@ -254,10 +250,7 @@ async def _relay_client_input(reader: asyncio.StreamReader, session: Session, li
 
 
 def _receive_fds(client_socket: socket.socket) -> list[int]:
-    """Receive the client's stderr descriptor, followed by any others its server should inherit.
-
-    They arrive with the first byte. Raises ConnectionError if there are none, as with a liveness probe.
-    """
+    """Receive, with the first byte, the client's stderr and the fds for its server. Raises ConnectionError if none."""
     client_socket.setblocking(True)
     _, descriptors, _, _ = socket.recv_fds(client_socket, 1, 1 + MAX_INHERITED_FDS)
     if not descriptors:

@@ -81,13 +81,12 @@ class _RepairSink:
         self._log = log
         self._decoder = decoder
         self._decisions: list[tuple[bytes, bytes]] = []
-        self._table: dict[bytes, bytes | None] = {}
+        self._table: dict[bytes, bytes | None] = {}  # None deletes the key
 
     def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         self._decisions.append((key, value))
 
     def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Buffer a table record. A value of None deletes the key."""
         self._table.pop(key, None)
         self._table[key] = value
 

@@ -3,9 +3,9 @@
 A transaction is any number of `decide` calls, then `end_transaction`, then `commit` or `abort` depending on whether the
 decisions were written.
 
-Closed calls expire `retention_ms` after their `closed_at_ms`, measured in *stream time* (the highest broker timestamp
-decided so far). Ledgers (shared append-only lists) are stored as `CallRecord`s too, and extend their retention by
-moving `closed_at_ms` into the future.
+A call is *closed* once it is cancelled, or committed with no undo pending. It expires `retention_ms` after its
+`closed_at_ms`, measured in *stream time* (the highest broker timestamp decided so far). Ledgers (shared append-only
+lists) are stored as `CallRecord`s too, and extend their retention by moving `closed_at_ms` into the future.
 """
 
 import heapq
@@ -31,8 +31,6 @@ from epochfence.protocol.vocabulary import Reason
 
 
 class TableChanges(NamedTuple):
-    """The call and ledger records that a transaction wrote or expired."""
-
     changed: dict[str, CallRecord]
     expired: list[str]
 
@@ -110,10 +108,7 @@ class Partition:
         origin: Input,
         advances_stream_time: bool = True,
     ) -> Decision:
-        """Validate and apply one input record.
-
-        `event` is None if the record could not be decoded. Only then is `call_id` used, to label the rejection.
-        """
+        """Validate and apply one input. `call_id` only labels the rejection of an undecodable one (`event` None)."""
         seq = self.seq + 1
         reason = check_admission(event, key, is_correct_partition, origin, self.parameters)
         if event is None or reason is not None:
@@ -125,9 +120,11 @@ class Partition:
                 decision = self._decide_ledger_request(event, origin, seq)
             else:
                 rejected_id = call_id if event is None else event.call_id
+                # False is `orphaned_effect`.
                 decision = build_stateless_rejection(event, rejected_id, origin, seq, reason, False, self.rules_version)
         else:
             before = self.get_record(event.call_id)
+            # `fold` is the protocol's state machine, and `check_step` asserts its invariants.
             after, decision = fold(before, event, origin, seq, self.parameters.max_body_bytes, self.rules_version)
             check_step(before, after, decision)
             if after is not None:
@@ -157,7 +154,7 @@ class Partition:
         step = fold_ledger(before, event, origin, seq, self.parameters, self.rules_version)
         check_ledger_step(before, step)
         if step.record is not None:
-            self.replace_ledger(before, step.record, event.timeout_ms)
+            self.replace_ledger(before, step.record, event.timeout_ms)  # a ledger request's keep_ms
         return step.decision
 
     def restore_ledger(self, record: CallRecord) -> None:
@@ -195,7 +192,9 @@ class Partition:
 
     def decide_repair(self, origin: Input) -> Decision:
         """Return the decision that acknowledges inputs deleted before they were decided, starting at `origin`."""
-        decision = build_stateless_rejection(None, "", origin, self.seq + 1, Reason.REPAIRED, False, self.rules_version)
+        decision = build_stateless_rejection(
+            None, "", origin, self.seq + 1, Reason.REPAIRED, orphaned_effect=False, rules_version=self.rules_version
+        )
         self.seq += 1
         return decision
 

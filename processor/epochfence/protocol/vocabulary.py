@@ -26,7 +26,7 @@ class Policy(StrEnum):
     """The action after the deadline of a call has ended its epoch."""
 
     COMPENSATE = "COMPENSATE"
-    REPLAY = "REPLAY"
+    REPLAY = "REPLAY"  # run the tool again with the same idempotency key
     UNRECOGNIZED = "UNRECOGNIZED"
 
 
@@ -63,11 +63,11 @@ class Verdict(StrEnum):
     """The kind of a decision."""
 
     OPEN = "OPEN"
-    FENCE = "FENCE"
+    FENCE = "FENCE"  # ends the live epoch (attempt), so that its results are rejected
     COMMIT = "COMMIT"
     REJECT = "REJECT"
-    SETTLE = "SETTLE"
-    ESCALATE = "ESCALATE"
+    SETTLE = "SETTLE"  # a late effect of a committed call was undone
+    ESCALATE = "ESCALATE"  # no epoch is left, so an operator must act
     UNRECOGNIZED = "UNRECOGNIZED"
 
 
@@ -82,9 +82,9 @@ class Reason(StrEnum):
     DUPLICATE = "DUPLICATE"
     CONFLICT = "CONFLICT"
     ALREADY_COMMITTED = "ALREADY_COMMITTED"
-    WRONG_SPEAKER = "WRONG_SPEAKER"
+    WRONG_SPEAKER = "WRONG_SPEAKER"  # a Result in a compensation's epoch, or the reverse
     FENCED_BEFORE_OPEN = "FENCED_BEFORE_OPEN"
-    CLOSED = "CLOSED"
+    CLOSED = "CLOSED"  # a Timeout for a call that was cancelled before it opened
     WRONG_INCARNATION = "WRONG_INCARNATION"
     DOUBLE_COMPENSATION = "DOUBLE_COMPENSATION"
     OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
@@ -94,7 +94,7 @@ class Reason(StrEnum):
     MISROUTED = "MISROUTED"
     UNDECODABLE = "UNDECODABLE"
     OVERSIZED = "OVERSIZED"
-    REPAIRED = "REPAIRED"
+    REPAIRED = "REPAIRED"  # acknowledges inputs that were deleted before they were decided
     UNRECOGNIZED = "UNRECOGNIZED"
 
 

@@ -35,18 +35,16 @@ _MAX_RACES = 20_000
 class FaultSchedule(NamedTuple):
     """When the delayed EndTxn arrives and which fault follows. A step is the 0-based index of a request."""
 
-    late_action: str
-    """Either "commit" or "abort"."""
+    late_action: str  # "commit" or "abort"
     arrival_step: int
     """The delayed request arrives just before this step."""
     marker_interval: int
     """Steps between the transaction markers that it triggers, or 0 to write them all immediately."""
-    write_order: str
-    offsets_position: str
+    write_order: str  # partition by partition ("up", "down"), or interleaved ("together")
+    offsets_position: str  # whether the consumer offsets are sent "first" or "last"
     table_partitions: str
     """The partitions whose state table is written, one digit each."""
-    fault: str | None = None
-    """One of "abort", "crash" or None."""
+    fault: str | None = None  # "abort" or "crash"
     fault_step: int = 0
 
 
@@ -81,7 +79,6 @@ class LateEndTxnScenario:
         self.readers.check_slot_state(self.slot)
 
     def run(self) -> None:
-        """Run the transaction with the late request, then more transactions and two restarts."""
         self.run_transaction(input_counts=(1, 1), table_partitions="01")
         late_request = self.slot.epoch, self.schedule.late_action
         if self.schedule.late_action == "abort":
@@ -96,7 +93,7 @@ class LateEndTxnScenario:
 
     def run_transaction(
         self,
-        input_counts: tuple[int, int],
+        input_counts: tuple[int, int],  # for partitions 0 and 1
         table_partitions: str,
         late_request: tuple[int, str] | None = None,
         fault: tuple[str | None, int] = (None, 0),
@@ -150,7 +147,7 @@ class RebalanceScenario:
     def run(self) -> None:
         """Interleave the two slots at random, then restart b and check its recovered state."""
         old_owner = ModelSlot(self.cluster, self.rules)
-        for step in self._plan_transaction(old_owner, (1, 1), "01"):
+        for step in self._plan_transaction(old_owner, input_counts=(1, 1), table_partitions="01"):
             old_owner.send_request(*step)
         epoch = old_owner.epoch
         old_steps = self._plan_transaction(old_owner)

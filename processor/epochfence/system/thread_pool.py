@@ -104,7 +104,6 @@ def limit_wait_at_exit(seconds: float | None) -> None:
 
 
 def start_spare_threads() -> None:
-    """Pre-start the threads that pools may need during shutdown."""
     _process_state.start_spares()
 
 
@@ -221,7 +220,6 @@ class _Workers:
         return inbox.get()
 
     def _release_worker(self, inbox: _Inbox) -> None:
-        """Give the worker the next queued job, or mark it idle."""
         with self._lock:
             if self._backlog:
                 inbox.put(self._backlog.popleft())

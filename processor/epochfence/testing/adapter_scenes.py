@@ -214,7 +214,7 @@ def _assert_model_saw(script: Script, text: str, times: int = 1) -> None:
 async def _check_timely_result(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call(seat=1), harness.tool_call(seat=2))
-    _assert_model_saw(script, "is yours", 2)
+    _assert_model_saw(script, "is yours", times=2)
     _assert_equal(harness.seats, [1, 2], "seats")
 
 
@@ -224,7 +224,7 @@ async def _check_late_effect(harness: _Harness) -> None:
         script = await harness.turn(fence, harness.tool_call(seat=_SLOW))
         _assert_model_saw(script, _BEING_UNDONE)
         await asyncio.sleep(30)
-        _assert_model_saw(await harness.turn(fence), "is yours", 0)
+        _assert_model_saw(await harness.turn(fence), "is yours", times=0)
     _assert_equal((harness.attempted_seats, harness.seats), ([_SLOW], []), "starts and seats")
 
 
@@ -248,7 +248,7 @@ async def _check_failure_without_effect(harness: _Harness) -> None:
 async def _check_invalid_arguments(harness: _Harness) -> None:
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call(), harness.tool_call(seat=1))
-    _assert_model_saw(script, _BEING_UNDONE, 0)
+    _assert_model_saw(script, _BEING_UNDONE, times=0)
     _assert_equal((harness.attempted_seats, harness.seats), ([1], [1]), "starts and seats")
 
 
@@ -278,7 +278,7 @@ async def _check_equal_calls_from_one_tool(harness: _Harness) -> None:
 
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, harness.tool_call("twice", seat=1), twice=twice)
-    _assert_model_saw(script, "is yours", 2)
+    _assert_model_saw(script, "is yours", times=2)
     _assert_equal(harness.seats, [1, 1], "seats")
 
 
@@ -371,7 +371,7 @@ async def _check_lost_call_of_removed_tool(harness: _Harness) -> None:
         script = await harness.turn(fence)
     _assert_equal(script.answers, [], "answers")
     _assert_model_saw(script, "book(seat=1) was done")
-    _assert_model_saw(script, "is yours", 0)
+    _assert_model_saw(script, "is yours", times=0)
 
 
 @_scenario("the model fetches the answer that a note leaves out")
@@ -394,7 +394,7 @@ async def _check_trimmed_history(harness: _Harness) -> None:
         await harness.turn(fence, harness.tool_call(seat=1))
     await harness.driver.trim()
     async with harness.open_fence() as fence:
-        _assert_model_saw(await harness.turn(fence), "is yours", 0)
+        _assert_model_saw(await harness.turn(fence), "is yours", times=0)
 
 
 @_scenario("a sub agent and its caller keep their own histories")
@@ -425,7 +425,7 @@ async def _check_lost_sub_agent_call(harness: _Harness) -> None:
         script = await harness.turn(fence)
     _assert_equal(script.answers, [], "answers")
     _assert_model_saw(script, "book(seat=2) was done")
-    _assert_model_saw(script, "is yours", 0)
+    _assert_model_saw(script, "is yours", times=0)
 
 
 # ---- Rollback --------------------------------------------------------------------------------------------------------
@@ -459,7 +459,7 @@ async def _check_sub_agent_rollback_notice(harness: _Harness) -> None:
         later_script = Script()
         helper = harness.driver.sub_agent(fence, {"book": harness.book}, later_script)
         await harness.turn(fence, harness.tool_call("helper", request="another seat"), helper=helper)
-        _assert_model_saw(later_script, _ROLLED_BACK, 0)
+        _assert_model_saw(later_script, _ROLLED_BACK, times=0)
     _assert_equal(harness.seats, [3], "seats")
 
 
@@ -496,6 +496,7 @@ async def _check_rollback_by_model(harness: _Harness) -> None:
         other_script = Script(*harness.bookings(8, 9, 10))
         await harness.create_driver("trip-8").turn(fence, {"book": harness.book}, other_script)
         tool_calls = harness.bookings(1, 2)
+        # 0 lists the calls, 3 and -1 are out of range, and the first booking is rolled back twice.
         tool_calls += [harness.tool_call("take_back", number=n) for n in (0, 3, -1, 1, 1)]
         script = await harness.turn(fence, *tool_calls, take_back=take_back_tool(fence))
     _assert_equal(["1: book" in script.answers[2], "3: book" in script.answers[2]], [True, False], "calls in the list")

@@ -1,7 +1,8 @@
 """Generate Avro encoder source for compilation with mypyc.
 
 The generated code appends each field of a record `r` to one buffer `w`, for example `put_long(w, f_epoch)`. It produces
-the same bytes as the encoders of compiler_write.py, which are faster when interpreted.
+the same bytes as the encoders of compiler_write.py, which are faster when interpreted. Avro writes the byte 0 for null
+and to end an array or map, and 2 before a nullable's value.
 """
 
 from collections.abc import Mapping
@@ -15,8 +16,6 @@ from epochfence.wire.source import codec_function_name
 
 
 class AppendingEncoderSource(BaseEncoderSource):
-    """Builds the source of an encoder for the `root` record type."""
-
     def __init__(self, root: Record, enums: Mapping[str, type[StrEnum]], version: str = "") -> None:
         super().__init__(codec_function_name("encode", root, version), enums)
         self.emitted_functions: set[str] = set()
@@ -58,7 +57,6 @@ class AppendingEncoderSource(BaseEncoderSource):
                 self.emit_record_function(shape)
 
     def emit_value(self, shape: Shape, name: str) -> None:
-        """Emit code that appends the variable `name`."""
         match shape:
             case Primitive(name="boolean"):
                 self.line(f"w.append(1 if {name} else 0)")

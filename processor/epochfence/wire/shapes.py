@@ -113,10 +113,7 @@ def get_record_class(record: Record, classes: Mapping[str, type], *, is_legacy: 
 
 
 def get_enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnum | None, ...]:
-    """Return the enum members in schema order.
-
-    The class may lack UNRECOGNIZED, which maps to None. Any other mismatch raises UnsupportedSchemaError.
-    """
+    """Return the members in schema order, with None for a missing UNRECOGNIZED. Raises UnsupportedSchemaError."""
     cls = enums.get(enum.name)
     if cls is None:
         raise UnsupportedSchemaError(f"no class for the enum {enum.name}")
@@ -217,7 +214,6 @@ def _describe(value: object) -> str:
 
 
 def to_annotation(shape: Shape) -> str:
-    """Return the Python type annotation for a shape, as source code."""
     match shape:
         case Primitive():
             return {"string": "str", "bytes": "bytes", "long": "int", "int": "int", "boolean": "bool"}[shape.name]

@@ -82,8 +82,8 @@ def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
 
 def get_step_calls(config: RunnableConfig) -> list[SubgraphCall]:
     """Return the shared list of the calls that subgraphs have made so far in the root graph's current step."""
-    step = config.get("configurable", {}).get("checkpoint_map", {}).get("")
-    if get_namespace(config) and step and current_model_call() is None:
+    step = config.get("configurable", {}).get("checkpoint_map", {}).get("")  # the root graph's checkpoint id
+    if get_namespace(config) and step and current_model_call() is None:  # in a subgraph, and not inside a tool call
         return _get_shared_call_list(get_thread_id(config), step)
     return []
 

@@ -8,7 +8,8 @@ during a booking:
 
 The *bridge* is a filler assistant message, since some providers reject a user message right after a tool result. A
 *restored* call was lost from the history and added back from the log. A *notice* is text added for the model. The
-*tail* is everything after the model's last message. See `rules` for the full list of requirements.
+*tail* is everything after the model's last message. See `rules` for the full list of requirements. A tool result has
+the kind ANSWER, and `answers` is its tool_call_id.
 """
 
 from collections import defaultdict
@@ -48,14 +49,14 @@ class _Segment(Generic[Item]):
     def add(self, message: Message[Item]) -> None:
         """Add any message other than a model reply or a tool result."""
         match message.kind:
-            case MessageKind.RESTORED | MessageKind.EARLIER:
+            case MessageKind.RESTORED | MessageKind.EARLIER:  # restored from this turn, or from an earlier one
                 self.restored.append(message)
                 # A streaming run may store restored calls before the user message they were added for. That message
                 # must not make them stale, so count them only if their request is already in the segment.
                 has_user = any(added.kind is MessageKind.USER for added in self.inputs)
                 if has_user or (self.results and self.bridge is None):
                     self.next_stale_count = len(self.restored)
-            case MessageKind.OPENING | MessageKind.CLOSING:
+            case MessageKind.OPENING | MessageKind.CLOSING:  # the texts that enclose the EARLIER calls
                 self.delimiters[message.kind] = message
                 self.next_stale_count = len(self.restored)
             case MessageKind.BRIDGE:
@@ -121,13 +122,11 @@ def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[AskedCall]:
 
 
 def needs_bridge(messages: Iterable[Message[Item]]) -> bool:
-    """Return whether the tail has a tool result and a user message, but no bridge."""
     last_segment = _split_into_segments(messages)[-1]
     return last_segment.has_user_after_result and last_segment.bridge is None
 
 
 def get_tail(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
-    """Return the messages after the model's last message."""
     reply_indexes = [index for index, message in enumerate(messages) if message.kind is MessageKind.MODEL]
     return messages[reply_indexes[-1] + 1 :] if reply_indexes else messages
 
@@ -147,7 +146,7 @@ def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Ite
     for message in messages:
         if message.kind is MessageKind.MODEL and not is_in_reply:
             segments.append(_Segment())
-        is_in_reply = message.kind is MessageKind.MODEL and message.is_part
+        is_in_reply = message.kind is MessageKind.MODEL and message.is_part  # the reply may span several messages
         segment = segments[-1]
         match message.kind:
             case MessageKind.MODEL:

@@ -1,5 +1,8 @@
 """Identify chat turns by digests of their text, for applications that supply no turn ids.
 
+A logged call that is missing from a chat history was either lost in a crash, and must be *restored* (added back), or
+dropped on purpose. Telling which requires knowing the turns that the history has seen.
+
 A turn is a user message and everything up to the model's final reply. Its *key* is a digest of all user messages so
 far, and its *base* is the last answered exchange before it. After "Book seat 12", "Done", "Add a meal", the key covers
 both user messages and the base is the booking exchange.
@@ -175,7 +178,7 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
     for message in messages:
         if message.kind is MessageKind.MODEL:
             reply = message
-        elif message.kind is MessageKind.ANSWER:
+        elif message.kind is MessageKind.ANSWER:  # a tool result
             tool_call_id = message.answers
     return reply, tool_call_id
 
@@ -194,8 +197,8 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
         for receipt in (*by_key, *by_id, *by_text):
             if digests_conflict(receipt.attachments, exchange.attachments):
                 continue
-            is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)
-            may_be_lost = receipt.base in (turn.base.key, exchange.key)
+            is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)  # rule 1
+            may_be_lost = receipt.base in (turn.base.key, exchange.key)  # rule 2
             if not is_replaced and not may_be_lost:
                 return receipt
     return None
@@ -265,7 +268,7 @@ def _digest(text: str) -> str:
 
 
 def _digest_user_text(text: str) -> str:
-    without_notice, _, _ = text.partition(NOTICE_HEADER)
+    without_notice, _, _ = text.partition(NOTICE_HEADER)  # epochfence may have appended a notice
     return _digest(without_notice.strip())
 
 

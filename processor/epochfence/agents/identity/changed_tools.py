@@ -13,8 +13,9 @@ same call after the tool gains `meal=None`, but `book(seat="12")` after a type c
 
 Calls with the same business key are always the same call. Their arguments conflict only under rules 2 and 3.
 
-A value is logged as its JSON *form*, plus a *shape* and a type tag that describe its Python types (see
-`serialization`).
+A value is logged as its JSON *form*, plus a *shape* and a type tag that describe its Python types. A shape that is a
+list is *exact*: it names the value's own classes. `explicit` has the forms that the caller passed, and `json_values`
+adds the defaults. `signature` is a digest of the tool's parameters, annotations and defaults.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -84,7 +85,6 @@ class CallMatcher:
         return self._match(call) is CallMatch.SAME
 
     def get_ambiguity_error(self, call: ToolCall) -> Exception | None:
-        """Return the error to raise if the match is ambiguous, otherwise None."""
         verdict = self._match(call)
         if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
@@ -140,7 +140,7 @@ def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: A
     # If the JSON is equal, the difference that the caller found is in the classes.
     if codec is None or current == logged:
         return False
-    return (codec.deserialize(current, None) == codec.deserialize(logged, None)) is True
+    return (codec.deserialize(current, shape=None) == codec.deserialize(logged, shape=None)) is True
 
 
 def _may_be_renamed(arguments: CallArguments, call: ToolCall) -> bool:
@@ -173,7 +173,7 @@ def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
     if logged_tag == current_tag:
         return CallMatch.TOOL_CHANGED if diffs else CallMatch.SAME
     if logged_tag is not None and (is_digest_tag(logged_tag) or is_digest_tag(current_tag)):
-        return CallMatch.INSTANCE_UNKNOWN
+        return CallMatch.INSTANCE_UNKNOWN  # a digest of attributes can change while the object stays the same
     if not is_code_same and parse_instance_id(logged_tag) == parse_instance_id(current_tag):
         return CallMatch.TOOL_CHANGED  # the class of the object may have a new name
     return CallMatch.DIFFERENT
@@ -184,6 +184,7 @@ def _secrets_differ(current: StoredArguments, logged: StoredArguments) -> bool:
 
 
 def _has_equal_raw_arguments(arguments: CallArguments, logged: StoredArguments) -> bool:
+    """Compare what the model sent: by its normalized digest, by its verbatim digest, or else by the logged values."""
     current = arguments.stored
     if arguments.model_arguments is None or _secrets_differ(current, logged):
         return False
@@ -255,8 +256,7 @@ def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is
 
 
 def _is_explained_by_validation(arguments: CallArguments, logged_form: Any, name: str) -> bool:
-    """Return whether validating the logged value yields the current one. Scalar arguments are never validated."""
-    if not isinstance(logged_form, dict | list):
+    if not isinstance(logged_form, dict | list):  # scalar arguments are never validated
         return False
     value = arguments.tool.with_defaults(arguments.passed)[name]
     converted = arguments.tool.forms[name].normalize(logged_form)
@@ -268,6 +268,6 @@ def _is_explained_by_validation(arguments: CallArguments, logged_form: Any, name
 def _diff_classes(logged: dict[str, str], current: dict[str, str]) -> Iterator[Difference]:
     for path in logged.keys() & current.keys():
         if get_short_name(logged[path]) != get_short_name(current[path]):
-            logged_class = find_class(logged[path], {})
-            is_renamed = logged_class is None or logged_class is find_class(current[path], {})
+            logged_class = find_class(logged[path], namespace={})
+            is_renamed = logged_class is None or logged_class is find_class(current[path], namespace={})
             yield Difference.TYPE_CHANGED if is_renamed else Difference.VALUE_CHANGED

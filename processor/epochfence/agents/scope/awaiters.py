@@ -80,7 +80,6 @@ class WaiterTracker:
         self._peak_counts: dict[AnyFuture, int] = {}
 
     def snapshot(self) -> None:
-        """Update the peak waiter count of each future in the chain."""
         for future in _collect_waiters(self._running, stop_at=self._block_future):
             self._peak_counts[future] = max(self._peak_counts.get(future, 0), _count_waiters(future))
 

@@ -2,7 +2,8 @@
 
 Ordinary arguments are logged as JSON (their *form*), with type metadata (their *shape*). *Hidden* arguments, meaning
 Pydantic secrets and those listed in `unlogged=`, are logged only as a digest. Framework context objects are skipped.
-The fingerprint lets a retry be matched to the logged call.
+The fingerprint lets a retry be matched to the logged call. `stored.explicit` has the forms that the caller passed, as
+opposed to defaults.
 """
 
 import json
@@ -206,7 +207,7 @@ class CallArguments:
         # Ignore injected values: a token may change with each attempt.
         hidden = {name: form for name, form in self._hidden.items() if not self._is_injected(name)}
         model_json = self.model_json
-        if model_json is not None:
+        if model_json is not None:  # record what the model sent only if the framework changed it
             model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
             if model_fingerprint != fingerprint_arguments(self.tool, stored):
                 stored.digests[MODEL_ARGUMENTS_KEY] = self._hash(model_fingerprint)
@@ -220,7 +221,7 @@ class CallArguments:
 
     def _hash(self, text: str) -> str:
         if self._hidden or _PYDANTIC_MASK in str(self.stored.explicit):
-            return slow_digest(text, self.name_in_log)
+            return slow_digest(text, self.name_in_log)  # resists guessing a secret
         return sha256(text.encode()).hexdigest()[:32]
 
     @property

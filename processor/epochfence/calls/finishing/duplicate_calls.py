@@ -9,7 +9,8 @@ left without the outcome. For an `in_doubt="finish"` tool without a key:
 3. A replayed model step does not rerun an abandoned call if the conversation has made an identical call since.
 
 Each process indexes the conversation's ledger incrementally. A call needs no extra log query if it has no earlier
-duplicate, or if this process saw that duplicate succeed on time.
+duplicate, or if this process saw that duplicate succeed on time. A call that reruns gets a new call_id, and `first_id`
+is its original one.
 """
 
 import asyncio
@@ -51,8 +52,6 @@ def _to_dedup_key(request: CallRequested) -> _DedupKey:
 
 @dataclass(slots=True)
 class DuplicateIndex:
-    """The calls of one conversation, grouped by deduplication key."""
-
     incarnation: int | None
     entry_count: int = 0
     last_used_ms: int = 0
@@ -130,8 +129,6 @@ class DuplicateIndex:
 
 
 class DuplicateDetector:
-    """Finds duplicates, using a per-process LRU cache of conversation indexes."""
-
     def __init__(self, call_log: CallLog, open_calls: OpenCalls) -> None:
         self._call_log = call_log
         self._open_calls = open_calls
@@ -174,7 +171,7 @@ class DuplicateDetector:
         index.last_used_ms = head.now_ms
         self._evict_idle_indexes(head.now_ms)
         if head.accepted and head.count == index.entry_count + 1:
-            index.apply(LedgerRecord(head.count, head.now_ms, request))  # the only new entry is that of this request
+            index.apply(LedgerRecord(head.count, head.now_ms, request))  # this request appended the only new entry
         else:
             ledger = self._call_log.ledger(ledgers.conversation(conversation))
             for record in await ledger.read_records(head, index.entry_count):
@@ -209,7 +206,7 @@ class DuplicateDetector:
     def record_success(self, conversation: str, success: Committed) -> None:
         """Cache an on-time success, which saves the next identical call a log query."""
         index = self._indexes.get(conversation)
-        if index is not None and not isinstance(success, KeptAnswer):
+        if index is not None and not isinstance(success, KeptAnswer):  # KeptAnswer: a late result that was kept
             index.succeeded.add(success.call_id)
 
     def _get_index(self, conversation: str, incarnation: int | None) -> DuplicateIndex:
@@ -242,7 +239,7 @@ class DuplicateDetector:
         state = None
         async with aclosing(self._call_log.watch_states(call_id, until_s)) as states:
             async for state in states:
-                if not isinstance(state, Permit) or call_id in self._open_calls.runs:
+                if not isinstance(state, Permit) or call_id in self._open_calls.runs:  # Permit: still in flight
                     break
         return state
 
@@ -250,10 +247,11 @@ class DuplicateDetector:
         """Whether the call may have a lasting effect whose outcome the conversation has not received."""
         if state is None or state.call_id in index.reported or has_no_effect(state):
             return False
-        if isinstance(state, Committed):
+        if isinstance(state, Committed):  # succeeded
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned_at
+            # (state, None) means that the call has not expired and has no undo call.
             return is_abandoned and await self._call_log.fetch_with_undo(state) == (state, None)
-        if isinstance(state, Compensating | Escalated):
+        if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet
             outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
             return effect_may_remain(finish_options(tool), outcome)
         return isinstance(state, Permit)

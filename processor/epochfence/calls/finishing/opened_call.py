@@ -1,5 +1,6 @@
 """Log and backend operations on an `in_doubt="finish"` call, shared by `RetryLoop` and `Reconciler`.
 
+If its outcome is unknown, such a call is completed by lookup or retry (*forward recovery*) instead of being undone.
 `OpenedCall` sends the call's Result events. `LookupRunner` runs the tool's `lookup`, the user's function that searches
 the backend for the call's effect.
 """
@@ -89,12 +90,12 @@ class OpenedCall:
 
     async def send_unknown(self, reason: str) -> None:
         """Report that the outcome is unknown. This fences the call, which dispatches its compensation."""
-        await self._send(Outcome.UNKNOWN, None, reason, new_id())
+        await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
     async def drop(self, reason: str) -> None:
         """Stop forward recovery, so that the call is undone or escalated."""
         attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.DROPPED))
-        if attempts.outcome is not AttemptOutcome.KEPT:
+        if attempts.outcome is not AttemptOutcome.KEPT:  # KEPT: a late result was kept first
             await self.send_unknown(reason)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
@@ -113,17 +114,12 @@ def finish_options(tool: Tool) -> FinishOptions:
 
 
 def compute_backoff_ms(tool: Tool, retry_count: int) -> int:
-    """Return the exponential backoff before the next lookup or attempt."""
     max_backoff_ms = min((tool.timeout_ms + tool.settle_ms) // _MIN_LOOKUPS, _MAX_BACKOFF_MS)
     return backoff_delay(retry_count, _INITIAL_BACKOFF_MS, max(max_backoff_ms, _INITIAL_BACKOFF_MS))
 
 
 def retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | None) -> int:
-    """Return the longer of the backoff and `Retry-After`, with jitter.
-
-    The jitter is derived from the call's id, which spreads out calls that fail together and keeps seeded tests
-    deterministic.
-    """
+    """Jitter comes from the call's id, to spread out calls that fail together and keep seeded tests deterministic."""
     backoff_ms = compute_backoff_ms(call.tool, request_count)
     jitter_ms = zlib.crc32(f"{call.ref} {request_count}".encode()) % (backoff_ms // 2)
     return max(backoff_ms - jitter_ms, (retry_after_ms or 0) + jitter_ms)
@@ -141,7 +137,6 @@ class LookupRunner:
         self._last_empty_lookup_ms = 0
 
     def schedule_at(self, at_ms: int) -> None:
-        """Schedule the next lookup and reset the backoff."""
         self._next_lookup_ms = at_ms
         self._count = 0
 
@@ -167,7 +162,7 @@ class LookupRunner:
             if attempt_count == 1 or not self._tool.idempotent:
                 raise
             result = None
-        except NoAnswer:
+        except NoAnswer:  # the lookup is no longer needed, which is not a failure
             raise
         except Exception as error:
             location = locate_error(error)

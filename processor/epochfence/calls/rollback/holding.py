@@ -2,7 +2,8 @@
 
 All requests with the same key share one call. Holds are its reference count: each parent call that reuses the result
 adds one, and the call is undone when the last is released. From then on its result is *withheld* from new requests. The
-rules are in `epochfence.protocol.conventions.holds`.
+rules are in `epochfence.protocol.conventions.holds`. `OPENER` is the hold of whoever first made the call. A ledger is
+an append-only list in the log, and its *head* is its state after a request.
 """
 
 from collections.abc import Callable
@@ -42,10 +43,7 @@ def override_holds(current: HoldState) -> ForcedUndo | None:
 async def record_reuse(
     call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None
 ) -> HoldState:
-    """Record a request to reuse a keyed call's result.
-
-    Only `is_withheld` and `is_undo_forced` are meaningful in the returned holds.
-    """
+    """Record a request to reuse a result. Only `is_withheld` and `is_undo_forced` of the returned holds are valid."""
     ledger = call_log.ledger(holds.ledger(to_call_ref(success)))
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
@@ -66,6 +64,7 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: R
     lineage = to_label(str(parent.lineage))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent.lineage.call_id)
+    # `quiet_ms` is how long the parent's backend requests can still take effect.
     head = await call_log.ledger(ledgers.nested_calls(lineage)).append(entry, keep_ms=parent.tool.quiet_ms)
     if head is None or not head.accepted:
         return None
@@ -131,6 +130,6 @@ class HoldsLedger:
         Otherwise a crash right after the release could leave the call with neither a holder nor an undo.
         """
         state, call = self._loaded
-        pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None
+        pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None  # the seq of its result
         entry = holds.LastReleased(call.call_id, call.tool, pointer)
         await self._call_log.ledger(holds.last_released_ledger(group)).append(entry, keep_ms=UNDO_KEEP_MS)

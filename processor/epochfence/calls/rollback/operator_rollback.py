@@ -4,7 +4,11 @@ The CLI process does not have the tools' undo functions. It stores the request i
 agent or proxy carries it out.
 
 A *keyed* call can be shared by several parent calls, each of which *holds* it. A rollback undoes it only with its last
-holder.
+holder. A parent's *lineage* is the id under which its nested calls are listed.
+
+An aborted call is undone by its own compensation, and a successful (`Committed`) one by that of a separate undo call.
+The undo's state is `Compensating` while it runs, `Escalated` if it needs an operator, and `Kept` if the operator kept
+the effect.
 """
 
 import asyncio
@@ -115,7 +119,7 @@ class _PreviewRow(NamedTuple):
             if self.is_held:
                 reason += ". It is undone with its last holder. `epochfence undo` with its call_id undoes it at once"
         listed, loaded = self.step.listed, self.step.loaded
-        if loaded is None:
+        if loaded is None:  # the call has expired from the log
             return UndoStatusLine(listed.call_id, listed.tool, None, state, reason)
         return UndoStatusLine(listed.call_id, loaded.call.tool, loaded.call.arguments, state, reason)
 
@@ -128,9 +132,8 @@ class OperatorRollback:
         self._resources = Resources(call_log)
         self._set_agent("")
         self._scope = RollbackScope(ScopeKind.ROLLBACK)
-        self._range: RollbackRange | None = None
-        self._rows: dict[str, _PreviewRow] = {}
-        """The rows of the preview, by call_id."""
+        self._range: RollbackRange | None = None  # None if a single call is selected
+        self._rows: dict[str, _PreviewRow] = {}  # by call_id
 
     def _set_agent(self, agent: str) -> None:
         """Act on behalf of the agent whose tool names have this prefix."""
@@ -169,21 +172,18 @@ class OperatorRollback:
     # ---- preview -----------------------------------------------------------------------------------------------------
 
     async def preview(self) -> list[UndoStatusLine]:
-        """List the selected calls that have or had an effect, newest first, without changing them.
-
-        A single call is followed by the keyed calls that it affects: those still held by others, and those undone with
-        it.
-        """
+        """List the selected calls that have or had an effect, newest first, without changing them."""
         loader = PlanLoader(self._call_log, self._scope, is_preview=True)
         steps = await loader.load_steps()
         rows = await self._build_rows(steps)
         self._rows = {row.step.listed.call_id: row for row in rows}
         if self._range is not None:
-            rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))
+            rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))  # expired, with a reused id
             return [row.to_line() for row in rows]
         target_row = self._rows.get(self._scope.listed[0].call_id)
         if target_row is None:
             return []
+        # Add the keyed calls that it affects: those held by others, and those undone with it but not with a parent.
         keyed_rows = [row for row in rows if row is not target_row and (row.is_held or row.step.parent_lineage is None)]
         return [_build_single_call_line(target_row, rows, loader.inputs), *(row.to_line() for row in keyed_rows)]
 
@@ -227,7 +227,7 @@ class OperatorRollback:
             forecast = _Forecast.BEING_UNDONE
         else:
             forecast = _Forecast.WILL_UNDO
-        return _PreviewRow(step, forecast, None, undo)
+        return _PreviewRow(step, forecast, blocker=None, undo=undo)
 
     async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
         """Fetch the state of the compensation that removes the call's effect, or None if none was requested."""
@@ -239,7 +239,7 @@ class OperatorRollback:
             if undo is None or isinstance(undo, Cancelled) or not await self._call_log.is_undo_of(undo, state):
                 return None
             state = undo
-        return None if isinstance(state, Permit | Cancelled) else state
+        return None if isinstance(state, Permit | Cancelled) else state  # still in flight, or never opened
 
     # ---- submitting and watching -------------------------------------------------------------------------------------
 
@@ -276,7 +276,7 @@ class OperatorRollback:
         if started is None:
             started = await self._rollbacks.open(self._range, new_rollback_id())
         scope = await self._rollbacks.load_scope(started.selection, started.call_id)
-        if scope is None:
+        if scope is None:  # the conversation has expired
             return started.call_id, previewed
         loader = PlanLoader(self._call_log, scope, is_preview=False)
         steps = await loader.load_steps()
@@ -300,7 +300,7 @@ class OperatorRollback:
         assert row.step.loaded is not None
         clock = asyncio.get_running_loop().time
         started_s = clock()
-        lease_counts = set[int]()
+        lease_counts = set[int]()  # a second value means that a process attempted the undo meanwhile
         for delay_s in retry_delays_s():
             # Read the rollback first: if it has finished, a missing undo will never be opened.
             is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
@@ -351,13 +351,13 @@ def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[st
 
 
 def _build_single_call_line(target: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
-    """Build the line for a call selected by id, mentioning blocked nested calls or other holders."""
     if target.forecast is _Forecast.NESTED_CALL_BLOCKED:
         nested = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
         return target.to_line(
             CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
     holds = inputs.holds.get(target.step.listed.call_id)
+    # OPENER is the hold of the parent or conversation that first made the call.
     if target.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
         return target.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")

@@ -61,7 +61,7 @@ def export(
         from_offset=from_offset,
         to_offset=to_offset,
     )
-    log = _log_options.open_log(bootstrap_servers, prefix, None)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir=None)
     unknown_schemas: set[str] = set()
     with _show_progress() as progress:
         manifest = export_topics(log, directory, requested_range, progress, unknown_schemas.add)
@@ -77,7 +77,6 @@ def export(
 
 
 def _format_summary(directory: Path, manifest: Manifest) -> Iterator[str]:
-    """Yield the export's totals, then the head of each partition's hash chain."""
     decision_count = sum(file.records for file in manifest.files if file.topic == DECISIONS)
     input_count = sum(file.records for file in manifest.files if file.topic in INPUT_TOPICS)
     size_bytes = sum(file.size_bytes for file in manifest.files)

@@ -58,7 +58,6 @@ class _DatabaseServer(NamedTuple):
     is_synchronous: int
 
     def may_lose_writes_to(self, successor: "_DatabaseServer") -> bool:
-        """Return whether `successor` is a different server and this one committed without waiting for a standby."""
         is_same = (self.system_id, self.timeline) == (successor.system_id, successor.timeline)
         return not is_same and not self.is_synchronous
 
@@ -166,10 +165,7 @@ class SqlJournal:
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        """Open a transaction. Raises JournalError.
-
-        Kept for compatibility with release 0.1.0. Prefer `run`, which retries after a failover.
-        """
+        """Open a transaction, as in release 0.1.0. Raises JournalError. Prefer `run`, which retries on failover."""
         try:
             with self._engine.begin() as connection:
                 connection.execute(text(_ENABLE_SYNC_COMMIT))

@@ -23,7 +23,6 @@ class WatchRegistry:
         self._failure: Exception | None = None
 
     def watch(self, call_id: str) -> "CallWatch":
-        """Subscribe to the call's future decisions."""
         watch = CallWatch(self, key_of(call_id))
         self._watches_by_key.setdefault(watch.key, []).append(watch)
         if self._failure is not None:

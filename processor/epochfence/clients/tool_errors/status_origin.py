@@ -47,7 +47,6 @@ def _iter_constants(error_class: type) -> Iterator[object]:
 
 
 def _list_literals(function: FunctionType) -> list[object]:
-    """Return the constants and names that the function's bytecode loads."""
     instructions = list(dis.get_instructions(function))
     # A comparison, as in `400 <= status < 500`, suggests that the status is an input and not hard-coded.
     if any(op.opname == "COMPARE_OP" for op in instructions):

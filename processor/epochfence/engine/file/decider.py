@@ -43,6 +43,7 @@ class BatchResult(NamedTuple):
 class Decider:
     """Opens or creates the log at `path` and recovers its partitions. The caller must hold the processor lock.
 
+    `grace_ms` is how long after a call's deadline the watchdog times it out. None disables the watchdog.
     Not thread-safe. Raises LogError if the file is inconsistent, and the UsageError and ClusterError of LogFile.
     """
 
@@ -103,10 +104,7 @@ class Decider:
         return {partition.partition_id: partition.set_commit_listener(listener) for partition in self._partitions}
 
     def require_side_files(self) -> None:
-        """Raise DiskError if the writer's lock or one of SQLite's files was deleted.
-
-        Each transaction checks this too.
-        """
+        """Raise DiskError if the writer's lock or one of SQLite's files was deleted, as each transaction does."""
         self._log.require_side_files()
 
     def decide(self, events: Sequence[EventToAppend]) -> BatchResult:
@@ -162,7 +160,7 @@ class Decider:
         if command == archive_commands.SWEEP:
             return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
         if command == archive_commands.SHRINK:
-            return ArchiveCommandResult(self._log.shrink()), []
+            return ArchiveCommandResult(has_more=self._log.shrink()), []
         if command == archive_commands.VACUUM:
             return ArchiveCommandResult(has_more=not self._log.vacuum()), []
         if command == archive_commands.TRUNCATE_WAL:
@@ -183,7 +181,7 @@ class Decider:
         """
         now_ms, configured = wall_clock_ms(), self._parameters
         if trust_clock:
-            self._clock = SteadyClock(None)
+            self._clock = SteadyClock(saved_state=None)
         steady_ms = min(now_ms, self._clock.now_ms(now_ms, since_boot_ms()))
         has_fixed_retention = configured.retention_ms != RETAIN_UNTIL_ARCHIVED_MS
         age_ms = max(older_than_ms, configured.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS)
@@ -204,7 +202,7 @@ class Decider:
                         partition.on_commit()
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
-        return ArchiveCommandResult(batch_cutoff_ms < cutoff_ms, batch_cutoff_ms), decisions
+        return ArchiveCommandResult(has_more=batch_cutoff_ms < cutoff_ms, result=batch_cutoff_ms), decisions
 
     def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
         event = build_archive_query(partition_id, self.topic_metadata.partition_count, now_ms)
@@ -268,7 +266,6 @@ class SteadyClock:
     def __init__(self, saved_state: str | None) -> None:
         self._offset_ms: int | None = None
         self.pending_jump: _ClockJump | None = None
-        """A forward jump that is not accepted yet."""
         if saved_state is not None:
             self._offset_ms, jump = json.loads(saved_state)
             self.pending_jump = None if jump is None else _ClockJump(*jump)

@@ -110,6 +110,7 @@ def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> Dec
     `after` must be a copy of the call's record with its seq already advanced. Discard it if UnusualError is raised.
     """
     incarnation = after.incarnation
+    # A call that was cancelled before it opened has no incarnation.
     if incarnation is None or (event.incarnation != incarnation and event.incarnation != ANY_INCARNATION):
         raise UnusualError
     if event.epoch < after.live_epoch and event.kind is EventType.RESULT:
@@ -178,10 +179,10 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
         raise UnusualError
     if event.outcome is not Outcome.SUCCESS or after.remembered_orphans:
         raise UnusualError
-    after.evidence = event.body
+    after.evidence = event.body  # passed to the compensator
     after.remembered_orphans = (RememberedOrphan(sha256_digest(event.execution_id), event.outcome),)
     if after.orphans is Orphans.COMPENSATE:
-        after.unsettled = True
+        after.unsettled = True  # until the orphan is undone
         after.orphan_epoch = after.live_epoch
         _start_compensation_epoch(after, timestamp_ms)
         return LATE_AND_COMPENSATED
@@ -202,10 +203,10 @@ def _accept_compensation(after: CallRecord, event: EventFields) -> DecisionTempl
         raise UnusualError
     execution_digest = sha256_digest(event.execution_id)
     first_ok_digest = after.first_ok_execution
-    if first_ok_digest is not None and first_ok_digest != execution_digest:
+    if first_ok_digest is not None and first_ok_digest != execution_digest:  # the undo ran twice
         raise UnusualError
     after.first_ok_execution = execution_digest
-    if after.live_epoch_is_done:
+    if after.live_epoch_is_done:  # it has already committed or settled
         return DUPLICATE
     orphan_epoch = after.orphan_epoch
     # The undo only covers an orphan if it was dispatched after the orphan arrived.

@@ -29,7 +29,7 @@ log = Logger()
 
 SUSPECT_END_WAIT_S: Final = 1.0
 _SUSPECT_REPLY_WAIT_S: Final = 0.1
-"""The shorter wait for results and compensations once the consumer is drained. The TimeoutGate covers the rest."""
+"""The shorter wait for replies (results, compensations) once the consumer is drained. TimeoutGate covers the rest."""
 PROCESS_STALL_S: Final = 1.0
 """A gap this long between two fetches invalidates all ends. It is far above any poll timeout."""
 _BATCH_SIZE: Final = 4_000
@@ -38,7 +38,7 @@ _SLICE_SIZE: Final = 250
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
-_FETCH_STALL_S: Final = 60.0
+_FETCH_STALL_S: Final = 60.0  # how long committed records may fail to arrive
 _REQUEST_TIMEOUT_S: Final = 5.0
 _EOF_WAIT_S: Final = 10.0
 _PROBE_TIMEOUT_S: Final = 10.0
@@ -50,8 +50,6 @@ InputKey = tuple[int, int]
 
 @dataclass(slots=True)
 class _SuspectEnd:
-    """An end that the high watermark contradicts."""
-
     position: int
     since_s: float
 
@@ -116,7 +114,7 @@ class Fetcher:
         self._stall_detector = StallDetector()
         self._paused: set[InputKey] = set()
         """Inputs paused for backpressure."""
-        self._stopped: set[int] = set()
+        self._stopped: set[int] = set()  # partitions halted by a fault
         self._eof_offsets: dict[InputKey, int] = {}
         self._high_watermarks: dict[InputKey, int] = {}
         self._suspect_ends: dict[InputKey, _SuspectEnd] = {}
@@ -208,7 +206,7 @@ class Fetcher:
 
     def _handle_error(self, task: PartitionTask | None, message: Message) -> set[InputKey]:
         """Handle an error event: ignore it, raise, or seek back to retry. Return the rewound input, if any."""
-        fault = classify_fetch_error(message, self._group)
+        fault = classify_fetch_error(message, self._group)  # None if the error can be ignored
         if fault is None or (task is None and isinstance(fault, PartitionFaultError)):
             return set()
         if task is None or not isinstance(fault, PartitionFaultError):
@@ -240,7 +238,7 @@ class Fetcher:
                 if not task.merge.is_end_marked(input_index):
                     continue
             if now_s - self._eof_requested_at_s.get(input_key, -_EOF_WAIT_S) < _EOF_WAIT_S:
-                # The cached high watermark predates the stall or the assignment.
+                # A requested EOF is outstanding, so the cached high watermark predates the stall or the assignment.
                 continue
             high_watermark = self._update_high_watermark(input_key)
             fetched_to = self._get_fetched_offset(task, input_index)
@@ -298,17 +296,14 @@ class Fetcher:
         self._hidden = hidden
         return list(hidden.values())
 
-    def _raise_if_stalled(self, key: InputKey, fetched_to: int, now_s: float) -> None:
-        """Raise if committed records have not arrived for too long.
-
-        The error is ClusterError if a new consumer can read them, and PartitionFaultError otherwise.
-        """
-        since_s = self._stalled_since_s.setdefault(key, now_s)
+    def _raise_if_stalled(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
+        """If committed records are overdue, raise ClusterError (a new consumer reads them) or PartitionFaultError."""
+        since_s = self._stalled_since_s.setdefault(input_key, now_s)
         if now_s - since_s <= _FETCH_STALL_S:
             return
-        position = self._to_topic_partition(key)
+        position = self._to_topic_partition(input_key)
         topic, partition = position.topic, position.partition
-        self._stalled_since_s.pop(key)
+        self._stalled_since_s.pop(input_key)
         try:
             # A read_committed consumer gets the last stable offset. Later records are in an open transaction and cannot
             # arrive yet. If the cluster does not answer, keep waiting.
@@ -373,7 +368,6 @@ class Fetcher:
         return offsets
 
     def estimate_backlog(self, task: PartitionTask) -> int:
-        """Estimate the partition's undecided records from the cached high watermarks."""
         undecided = 0
         for input_index in range(len(self._topics)):
             high_watermark = self._get_cached_high_watermark((input_index, task.partition_id))

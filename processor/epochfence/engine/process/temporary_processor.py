@@ -62,7 +62,7 @@ def _delete_topics_and_group(admin: AdminClient, prefix: str, progress: Progress
             failure = future.exception(timeout=RESPONSE_TIMEOUT_S + 1)
             if failure is not None and name in metadata.topics:
                 raise failure
-        wait_for_every_broker(admin, metadata.brokers, dict.fromkeys(names))
+        wait_for_every_broker(admin, metadata.brokers, dict.fromkeys(names))  # None values: wait until they are deleted
         _delete_group_if_listed(admin, f"{prefix}processor")
     except (KafkaException, TimeoutError) as error:
         # A killed processor stays a member until its session ends. Kafka drops an empty group later.
@@ -76,8 +76,6 @@ def _delete_group_if_listed(admin: AdminClient, group: str) -> None:
 
 
 class TemporaryProcessor:
-    """A context manager that runs one `epochfence run` worker in a subprocess."""
-
     def __init__(self, settings: Settings, bootstrap: str, slot: str, *options: str) -> None:
         target_args = ["--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix, "--slot", slot]
         # Start the worker directly, without a supervisor.
@@ -128,7 +126,6 @@ class TemporaryProcessor:
         return f": {lines[-1].removeprefix('epochfence: ')}" if lines else ""
 
     def stop(self) -> None:
-        """Send SIGTERM, then SIGKILL after a timeout."""
         process, self._process = self._process, None
         if process is None:
             return

@@ -13,6 +13,9 @@ that it wrote to are *unverified* until they are checked against the log.
 librdkafka runs the rebalance callbacks during a fetch. On revoke the worker commits, and on loss it aborts; both
 suspend the tasks. On assignment it reuses or restores them (assignment.py). Exceptions cannot propagate through
 librdkafka, so they are stored and raised after the fetch.
+
+A *gained* partition is assigned but not restored yet. A *halted* one had a fault, and decides nothing until the next
+rebalance. A *table* is a partition's call states in the `epoch-table` topic. "Fenced" has Kafka's meaning here.
 """
 
 import time
@@ -258,14 +261,13 @@ class Worker:
             committer.commit(all_tables=True)
 
     def _send_offsets_and_decide_more(self) -> None:
-        """Send the offsets early, then decide the events that arrived meanwhile."""
         tasks = self._scheduler.rotate(self._get_healthy_tasks())
         busy = [task for task in tasks if task.has_uncommitted]
         idle = [task for task in tasks if not task.has_uncommitted][:_MAX_IDLE_PARTITIONS]
         self._committer.send_offsets_early(busy, idle)
         fetched = self._fetch(may_block=False)
         if fetched and self._committer.has_uncommitted:  # otherwise a rebalance has ended the transaction
-            self._decide([task for task in busy + idle if task.blocked_by is None])
+            self._decide([task for task in busy + idle if task.blocked_by is None])  # not awaiting a schema lookup
 
     def _get_quota_delay_s(self) -> float:
         return self._transactions.pacer.next_start_s - time.monotonic()
@@ -286,9 +288,9 @@ class Worker:
         try:
             fetched = self._fetcher.fetch(self._partitions.tasks, timeout_s, self._check_rebalance, may_block)
         except PartitionFaultError as fault:
-            self._halted.halt(fault.partition, str(fault))  # the whole batch is dropped and fetched again
+            self._halted.halt(fault.partition, str(fault))  # raises TransactionAbortedError: the batch is refetched
         if fetched:
-            self._schema_lookup.records_arrived()
+            self._schema_lookup.records_arrived()  # clears its cached misses
         return fetched
 
     def _decide(self, tasks: list[PartitionTask]) -> int:
@@ -320,12 +322,11 @@ class Worker:
         self._rewind(self._partitions.tasks.values())
 
     def _verify_after_abort(self) -> None:
-        """Compare the partitions that an aborted transaction has written to with the log."""
         for partition in sorted(self._partitions.unverified):
             task = self._restorer.verify_after_abort(self._partitions.tasks[partition])
             if task is self._partitions.tasks[partition]:
                 self._partitions.mark_running(task)
-            else:
+            else:  # part of the aborted transaction is visible, so the partition was restored
                 self._install_task(task)
             self._metrics.health.on_restored(partition)
 
@@ -335,7 +336,6 @@ class Worker:
         self._rewind([restored])
 
     def _rewind(self, tasks: Iterable[PartitionTask]) -> None:
-        """Seek the consumer to each task's next offsets."""
         for task in tasks:
             for position in build_group_offsets(self._topics, task):
                 try:
@@ -403,10 +403,7 @@ class Worker:
         self._announce_if_ready()
 
     def _serve_during_restore(self) -> bool:
-        """Give the running partitions a time slice, ending with no open transaction or rebalance.
-
-        Returns False if the restore must stop.
-        """
+        """Run a time slice that ends with no open transaction or rebalance. Return False if the restore must stop."""
         if time.monotonic() < self._restore_slice_end_s:
             return True
         until_s = time.monotonic() + _TIME_SLICE_S
@@ -429,6 +426,7 @@ class Worker:
                 self._reporter.set_status(WorkerStatus.ACTIVE)  # now, because a restore may take minutes
             tasks, reused, gained = self._restorer.restore(partitions, self._partitions.pop_suspended())
             self._partitions.assign(tasks, gained)
+            # Gained partitions idle at their end offsets until they are restored.
             assigned = self._committer.build_offsets(tasks.values()) + self._restorer.fetch_parking_offsets(gained)
             consumer.assign(assigned)
             if assigned:

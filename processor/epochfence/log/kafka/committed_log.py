@@ -132,7 +132,6 @@ class CommittedLog:
         self._consumer.unassign()
 
     def _add_record(self, record: CommittedRecord, spans: Mapping[int, Span], follow: bool, merge: TimeMerge) -> None:
-        """Pass a record through the seal filter to the merge, and finish its partition if the span is complete."""
         partition = record.partition
         end = spans[partition].end
         if record.offset < end or follow or partition in merge.unfinished:

@@ -89,7 +89,6 @@ class InputTopics:
 
     @property
     def smallest_max_bytes(self) -> int:
-        """The lowest record size limit among the four topics."""
         return min(self._max_bytes.values())
 
     def get_topic(self, event_type: type[Event]) -> str:
@@ -110,11 +109,7 @@ class InputTopics:
         self._write_verified_at_s[topic] = time.monotonic()
 
     def build_record(self, event: Event) -> OutgoingRecord:
-        """Encode and route an event.
-
-        Raises TooLargeError if it is oversized, and UsageError if it cannot be encoded or its topic cannot be
-        described.
-        """
+        """Raises TooLargeError, or UsageError if the event cannot be encoded or its topic cannot be described."""
         topic = self.get_topic(type(event))
         try:
             key = key_of(event.call_id)

@@ -18,8 +18,6 @@ _FIXES = {
 
 
 class ProbeRecorder:
-    """Records the steps and check results of one probe."""
-
     def __init__(self, tool: str, failure_type: type[Exception]) -> None:
         self.results = ProbeResults(tool)
         self.steps: list[str] = []
@@ -39,7 +37,6 @@ class ProbeRecorder:
         self.results.add_pass(check)
 
     def fail(self, check: ProbeCheck, problem: str) -> None:
-        """Record a finding with the steps so far."""
         self.results.add_finding(ProbeFinding(check, problem, tuple(self.steps), fix=_FIXES[check]))
 
     def build_report(self, *, is_effect_observed: bool) -> ProbeReport:
@@ -52,7 +49,7 @@ class ProbeRecorder:
         reason = "correct the failed checks first" if results.findings else "no reading shows the effect: use --read"
         for check in (ProbeCheck.EFFECT, *_FIXES):
             results.add_skip(check, reason)
-        for check in ProbeCheck:
+        for check in ProbeCheck:  # `add_skip` keeps an earlier result or reason
             results.add_skip(check, "only the probe of Python tools has this check")
         if not results.calls:
             results.left_behind = "nothing"

@@ -58,7 +58,7 @@ class ProxiedCall(ABC):
         self.meta = get_object(request["params"], "_meta")
         self.identity = Identity()
         """Used unless the tool has a deduplication key."""
-        self.request_state = LocalRequestState(session)
+        self.request_state = LocalRequestState(session)  # tells the undo and the lookup how far the request got
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
         """Resolves to the line for the client, or to None if the fence has nothing to send."""
@@ -127,13 +127,14 @@ class ProxiedCall(ABC):
         finally:
             self.has_tool_finished = True
             self._stop_waiting_for_server()
-        masked_response = ServerResponse(self.secrets.mask(self.response.message), b"")
+        masked_response = ServerResponse(self.secrets.mask(self.response.message), line=b"")
         error = server_errors.get_error_text(masked_response)
         if self.had_no_effect:
             # The message may contain a lone surrogate.
             self.payload = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.payload)
         if error is not None:
+            # `doubtful` is the config's regex for inconclusive errors. If it is too slow, assume a match.
             may_be_running = "error" in self.response.message or matches(self.tool.doubtful, error, if_slow=True)
             may_be_running = may_be_running or server_errors.is_timeout(self.response, self.arguments)
             self.request_state.has_final_error = not may_be_running
@@ -148,7 +149,6 @@ class ProxiedCall(ABC):
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether the server's response shows that the call did nothing."""
         if self.response is None:
             return False
         return server_errors.had_no_effect(self.response, self.tool, self.name, self.arguments)
@@ -164,7 +164,7 @@ class ProxiedCall(ABC):
         """False if it is already certain that aborting the call would escalate it to an operator."""
         if self.run is None:
             return self.tool.has_undo
-        if self.run.shares_uuid:
+        if self.run.shares_uuid:  # an expired call with the same key may have an effect too
             return False
         try:
             select_undo(self.tool, {"arguments": self.arguments, **self._old_state})
@@ -202,7 +202,7 @@ class ProxiedCall(ABC):
     def build_reply(self, call_result: Ended, read_body: ReadBody) -> bytes | str:
         """Convert the log's outcome into an argument for `send_reply`."""
         outcome = call_result.outcome
-        if isinstance(outcome, Committed):
+        if isinstance(outcome, Committed):  # the log accepted a success
             if self.has_succeeded:
                 return self.encode_server_response()
             # The result came from a lookup, or from an earlier call with the same key.
@@ -230,6 +230,6 @@ class ProxiedCall(ABC):
         if self.has_succeeded:
             return "it came too late"
         if self.response is not None:
-            error = server_errors.get_error_text(ServerResponse(self.secrets.mask(self.response.message), b""))
+            error = server_errors.get_error_text(ServerResponse(self.secrets.mask(self.response.message), line=b""))
             return f"it failed ({sanitize_detail(mask_credentials(error or ''))})"
         return "its server has ended" if self.has_tool_finished else "it did not answer in time"

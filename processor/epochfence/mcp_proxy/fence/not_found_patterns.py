@@ -27,10 +27,7 @@ def looks_like_not_found(text: str) -> bool:
 
 
 def randomize_identifier(arguments: dict[str, Any], id_parameters: list[str]) -> dict[str, Any] | None:
-    """Return arguments that refer to a nonexistent object, or None if no identifier is a string.
-
-    One of `id_parameters` gets a random suffix, inserted before any file extension.
-    """
+    """Name a nonexistent object by adding a random suffix to one identifier. Return None if none is a string."""
     string_parameters = [name for name in id_parameters if isinstance(arguments.get(name), str)]
     if not string_parameters:
         return None

@@ -7,6 +7,8 @@ reached the model. Requires `epochfence[mcp-http]`.
 
 For example, a client POSTs request 7, which goes upstream as `http-3`. If the connection drops, the call keeps running.
 Its response is buffered on stream "7" and replayed when the client sends a GET with `Last-Event-ID`.
+
+In JSON-RPC, a request has a "method" and an "id", a notification has no "id", and a response has no "method".
 """
 
 import asyncio
@@ -127,10 +129,9 @@ class BoundedEventStore(EventStore):
         return next((stream for stream in self._streams.values() if stream.event_id_prefix == prefix), None)
 
     async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
-        """Store an event and return its id, evicting the oldest finished streams when over the limits."""
         stream = self._streams.get(stream_id) or self._streams.setdefault(stream_id, _StreamBuffer(stream_id))
         sequence = next(self._sequence_counter)
-        if message is not None:
+        if message is not None:  # the SDK passes None to get an id for an empty event
             payload = message.model_dump_json(by_alias=True, exclude_unset=True).encode()
             added_bytes = len(payload)
             if len(stream.events) == _MAX_EVENTS_PER_STREAM:  # the new event pushes the oldest one out
@@ -167,7 +168,7 @@ class _HttpSession:
         self.transport = StreamableHTTPServerTransport(
             session_id, event_store=self._event_store, retry_interval=_SSE_RETRY_MS
         )
-        self.user = user
+        self.user = user  # None unless clients' tokens are forwarded upstream
         self.ready = asyncio.Event()
         self.close_reason: str | None = None
         """Set once the session has failed to start or its server has exited."""
@@ -177,11 +178,7 @@ class _HttpSession:
         self._initialize_request: RpcMessage = {}
         self._token_lock = asyncio.Lock()
         self._open_requests: OpenRequests[RemappedRequest] = OpenRequests()
-        """In-flight requests, by server-side id.
-
-        Ids are remapped because some clients use id 1 for every request, so a new request could otherwise receive the
-        response to an earlier one.
-        """
+        """By remapped id: some clients always use id 1, so a new request could get an earlier one's response."""
         self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_COMPLETED_REQUESTS)
         """Kept so that a cancellation that crosses its response in flight can still be remapped for the fence."""
         self._request_count = 0
@@ -189,11 +186,10 @@ class _HttpSession:
         self._last_active_s = time.monotonic()
         self._first_messages: dict[str, asyncio.Future[RpcMessage]] = {}
         """For each request currently being served, a future for the server's first related message, by stream id."""
-        self._id_released = asyncio.Condition()
+        self._id_released = asyncio.Condition()  # notified when a stream id leaves `_first_messages`
         self._reader_counts: Counter[str] = Counter()
         """The number of HTTP connections reading each stream, by stream id."""
         self._reported_disconnected = False
-        """The state last reported to the daemon."""
 
     @property
     def idle_s(self) -> float:
@@ -208,7 +204,7 @@ class _HttpSession:
         async with self._token_lock:
             if user.authorization == self.user.authorization:
                 return True
-            # Two opaque tokens cannot be matched to users, so a change between them is assumed to be a refresh.
+            # `is_named`: `.user` comes from a trusted JWT. A change between opaque tokens counts as a refresh.
             can_compare_users = self.user.authorization is not None and (user.is_named or self.user.is_named)
             if self._connection is None or (can_compare_users and user.user != self.user.user):
                 return False
@@ -246,7 +242,6 @@ class _HttpSession:
     async def handle(
         self, request: Request, send: Send, body: RpcMessage, rewrite_challenge: ChallengeRewriter | None
     ) -> None:
-        """Handle one HTTP request, and update the client's connection state."""
         self._http_connection_count += 1
         send = _wrap_send_with_unmasking(send)
         try:
@@ -271,7 +266,6 @@ class _HttpSession:
             await self._report_presence()
 
     async def _report_presence(self) -> None:
-        """Notify the daemon when the client drops its last connection or reconnects."""
         is_disconnected = not self._http_connection_count and (self.is_disconnected or bool(self._open_requests))
         if is_disconnected != self._reported_disconnected and self._connection is not None:
             self._reported_disconnected = is_disconnected
@@ -284,12 +278,11 @@ class _HttpSession:
         try:
             yield
         finally:
-            self._reader_counts -= Counter([stream_id])
+            self._reader_counts -= Counter([stream_id])  # also removes a count of 0
             if stream_id not in self._reader_counts:
                 await self._report_stream_state(stream_id, list(self._open_requests), is_open=False)
 
     async def _report_stream_state(self, stream_id: str, requests: list[RemappedRequest], *, is_open: bool) -> None:
-        """Report a dropped or resumed stream to the daemon, if it belongs to one of `requests`."""
         server_ids = [request.request_id for request in requests if str(request.client_request_id) == stream_id]
         if server_ids and self._connection is not None:
             await self._connection.send(build_stream_notification(server_ids[-1], is_open=is_open))
@@ -300,7 +293,7 @@ class _HttpSession:
         """Serve one JSON-RPC request through the SDK transport.
 
         The SDK routes responses by request id, so requests with the same id are served one at a time. If
-        `rewrite_challenge` is set, the response headers are delayed so that an upstream 401 can be passed on.
+        `rewrite_challenge` (for `WWW-Authenticate`) is set, headers are delayed so that an upstream 401 can be relayed.
         """
         async with self._id_released:
             await self._id_released.wait_for(lambda: stream_id not in self._first_messages)
@@ -340,7 +333,6 @@ class _HttpSession:
         self.is_disconnected = not stream.is_finished
 
     async def run(self) -> None:
-        """Relay messages in both directions until either side closes."""
         self._connection = await self._connect(self.user)
         try:
             async with self.transport.connect() as (incoming, outgoing):
@@ -359,7 +351,6 @@ class _HttpSession:
             self._connection.close()
 
     async def _relay_to_server(self, incoming: Any, outgoing: Any) -> None:
-        """Forward the client's messages, remapping the ids in requests and cancellations."""
         async for received in incoming:
             if not isinstance(received, SessionMessage):
                 continue
@@ -384,7 +375,7 @@ class _HttpSession:
 
     def _register_request(self, request: RpcMessage) -> RpcMessage:
         """Track a client request under a new id, and return the message to send upstream."""
-        self._pop_request(request["id"])
+        self._pop_request(request["id"])  # drop an earlier request with the same id
         self._request_count += 1
         token = get_progress_token(request)
         remapped = RemappedRequest(
@@ -431,7 +422,7 @@ class _HttpSession:
             if request is None:
                 # Drop unmatched responses: the client has cancelled the request or reused its id.
                 if "method" in message:
-                    await self._send_to_client(message, None, outgoing)
+                    await self._send_to_client(message, client_request_id=None, outgoing=outgoing)
                 continue
             if "method" not in message:
                 self._open_requests.pop(request.request_id)
@@ -518,8 +509,6 @@ def _wrap_send_with_header_delay(
 
 
 class HttpSessionManager:
-    """Creates, looks up and expires the sessions of one listener."""
-
     def __init__(self, connect: DaemonConnector) -> None:
         self._connect = connect
         self._sessions: dict[str, _HttpSession] = {}

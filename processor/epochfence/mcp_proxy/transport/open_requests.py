@@ -32,7 +32,6 @@ class RemappedRequest(OpenRequest):
     client_progress_token: Any
 
     def remap_for_server(self, request: RpcMessage) -> RpcMessage:
-        """Copy the client's request, substituting the server-side id and progress token."""
         remapped = request | {"id": self.request_id}
         if self.progress_token != self.client_progress_token:
             meta = request["params"]["_meta"] | {"progressToken": self.progress_token}

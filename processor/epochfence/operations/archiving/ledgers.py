@@ -6,6 +6,9 @@ archiver *carries it over* the cut (the truncation point) by appending an entry 
 - The ledger of a deduplication key gets a copy of its newest entry, if that entry is old.
 - A conversation's ledger gets an archive mark, once its calls have expired and it has been idle for both the archive
   age and `retention_ms`.
+
+A ledger's state is stored as a `CallRecord`: `call_id` is its table key, `commit_seq` the seq of its newest entry, and
+`closed_at_ms` the time until which it must be kept.
 """
 
 import json
@@ -64,10 +67,7 @@ class BlockingLedgers:
     def scan(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, retained_ids: Container[str]
     ) -> None:
-        """Fill `carryovers` and `mark_seqs` from the partition's committed decisions.
-
-        `retained_ids` holds the old calls, from all partitions, that have not expired yet.
-        """
+        """Fill `carryovers` and `mark_seqs`. `retained_ids` are the old but unexpired calls of all partitions."""
         ledgers_in_use = set()
         for record, response, timestamp_ms in self._iter_entries(decisions, decoder):
             assert response.body is not None

@@ -61,7 +61,7 @@ def _require_no_wal(path: Path) -> None:
 
 
 def _write_schemas(source: ImportSource, log: LogFile) -> None:
-    existing = {key for _, _, key, _ in log.read_rows(SCHEMAS, 0, 0, MAX_OFFSET)}
+    existing = {key for _, _, key, _ in log.read_rows(SCHEMAS, partition=0, start=0, end=MAX_OFFSET)}
     missing = [(key, schema) for key, schema in source.read_schemas().items() if key not in existing]
     for name, text in source.manifest.registry_schemas.items():
         missing.append((REGISTRY_KEY_PREFIX + name.encode(), text.encode()))

@@ -85,7 +85,6 @@ class PublisherStatus(Collector):
             self._not_ready_reason = reason
 
     def record_end_offsets(self, end_offsets: Mapping[int, int]) -> None:
-        """Record the current last stable offsets, and advance the catch-up target if it has been reached."""
         with self._lock:
             self._end_offsets = end_offsets
             self._polled_at_s = now_s()

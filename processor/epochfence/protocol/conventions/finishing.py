@@ -21,7 +21,6 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
-"""The detail in the event id of a finishing call's ToolCall."""
 _RESENT_SUFFIX = ", resent after its lookup found nothing"
 _FINISHING_CALL_SUFFIX = f" {FINISH_DETAIL}"
 _FINISHED_PREFIX = f"{ReasonCode.FINISHED}/"
@@ -59,7 +58,7 @@ def opens_finishing_call(open_decision: Decision) -> bool:
 
 
 def format_finished_reason(result_source: FinishedBy, *, is_resent: bool = False) -> str:
-    """Build the `new_id` argument for a SUCCESS that resolves an in-doubt call."""
+    """Build the event id's code and detail, one per line, for a SUCCESS that resolves an in-doubt call."""
     return f"{ReasonCode.FINISHED}\n{result_source}{_RESENT_SUFFIX if is_resent else ''}"
 
 
@@ -72,15 +71,12 @@ def parse_finished_by(success_decision: Decision) -> FinishedBy | None:
 
 
 def is_resent(success_decision: Decision) -> bool:
-    """Return whether the request was resent because a lookup found nothing.
-
-    If the lookup read stale data, the effect now exists twice.
-    """
+    """Whether the request was resent after an empty lookup. If that read stale data, the effect now exists twice."""
     return success_decision.input.event_id.endswith(_RESENT_SUFFIX)
 
 
 def format_kept_reason(result_seq: int) -> str:
-    """Build the `new_id` argument for the OK with which a `Fence` keeps a late result."""
+    """Build the event id's code and detail for the compensation OK with which a `Fence` keeps a late result."""
     return f"{ReasonCode.KEPT_BY_FENCE}\n{result_seq}"
 
 

@@ -56,9 +56,9 @@ class ProbedCall(PassThroughFence):
         self._keyed_calls = keyed_calls
         self._keyed_call_id = ""
         if self.tool.key is not None:
-            self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, [], None)[0]
+            self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], call=None)[0]
         self._running_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
-        self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), "")
+        self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
         self._loop = asyncio.get_running_loop()
         self._before_state: bytes | None = None
         self._labels: dict[str, str] = {}
@@ -69,7 +69,6 @@ class ProbedCall(PassThroughFence):
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the latest attempt returned a result other than a refusal."""
         return self.stored_result is not None and self.error is None and not self.is_refused
 
     @property
@@ -87,6 +86,7 @@ class ProbedCall(PassThroughFence):
             trusts_own_status=self._runtime_tool.trusts_own_status,
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
+        # `finishes` means in_doubt="finish".
         return is_in_doubt and self._runtime_tool.finishes and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
@@ -102,7 +102,6 @@ class ProbedCall(PassThroughFence):
             self._before_state = as_bytes(serialize_before(tool, await call_detached(tool.before, values)))
 
     async def attempt(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Run one attempt of an async tool."""
         with self._record_attempt():
             self.return_value = await await_fully(self.tool.function(*args, **kwargs))
 
@@ -133,7 +132,7 @@ class ProbedCall(PassThroughFence):
             with self.intercept_calls(self._running_call), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
-                if is_lazy and not self.tool.forms["return"].is_annotated:
+                if is_lazy and not self.tool.forms["return"].is_annotated:  # `forms` holds the codecs
                     self.return_value = list(self.return_value)
             require_has_run(self.tool.function, self.return_value)
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
@@ -149,7 +148,7 @@ class ProbedCall(PassThroughFence):
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         assert self._runtime_tool.lookup is not None
         try:
-            return await self._runtime_tool.lookup(self._build_effect(None))
+            return await self._runtime_tool.lookup(self._build_effect(result=None))
         except NoEffect:
             return None
 
@@ -167,7 +166,6 @@ class ProbedCall(PassThroughFence):
         self._keyed_calls.pop(self._keyed_call_id, None)
 
     async def undo_nested_calls(self, *, with_result: bool) -> None:
-        """Undo the nested calls that may have had an effect, newest first."""
         for nested in reversed(self._nested_calls):
             if nested.is_refused:
                 await nested.undo_nested_calls(with_result=with_result)
@@ -196,7 +194,6 @@ class ProbedCall(PassThroughFence):
     # ---- Nested calls ------------------------------------------------------------------------------------------------
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Make a nested call to an async tool."""
         arguments = _bind_arguments(tool, args, named)
         future = asyncio.run_coroutine_threadsafe(self._open_nested_call(arguments), self._loop)
         nested = await asyncio.wrap_future(future)
@@ -205,7 +202,6 @@ class ProbedCall(PassThroughFence):
         return nested._get_result()
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Make a nested call to a sync tool."""
         if self.is_on_loop_thread and tool.wraps_coroutine_function:
             return self.call_function(tool, args, named)
         if self.is_on_loop_thread:
