@@ -3,7 +3,7 @@
 `FenceMiddleware` runs each tool call through `Fence.around`. Before each model request it also *restores* logged calls
 that are missing from the history, e.g. after a crash. To do so it returns a *replay message* instead of calling the
 model: the tool node then passes the recorded results through the other middleware, without running the tools. A
-*bookmark* in the state records how far the history is up to date.
+*bookmark* in the state records how far the history is up to date. A *turn* is a user message and the work on it.
 
 See docs/frameworks/langchain.md for custom graphs and for returning to an earlier checkpoint.
 
@@ -195,8 +195,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool_call["id"] or "",
             tool_call["args"],
             tool=tool,
-            asks=(GraphBubbleUp,),
-            rebuild=tuple if _has_artifact(request.tool) else None,
+            asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
+            rebuild=tuple if _has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
             turn=partial(langchain_history.find_turn, request.state, request.runtime.config),
             exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
         )
@@ -308,7 +308,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return None
         if self._restore != "nothing":
             return ModelNodeRun(self._fence, state, config, tools)
-        if TurnIds.of_run(config.get("configurable"), None):
+        if TurnIds.of_run(config.get("configurable"), own_id=None):  # the application supplied `turn` and `after`
             return _TurnOnlyRun(self._fence, state, config, tools)
         return None
 
@@ -438,10 +438,10 @@ def _track_retries(request: ToolCallRequest) -> Iterator[None]:
 
 
 def _should_end_turn(request: ToolCallRequest) -> bool:
-    if not getattr(request.tool, "return_direct", False):
+    if not getattr(request.tool, "return_direct", False):  # otherwise the model's final reply ends the turn
         return False
     turn = langchain_history.find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.texts() is not None
+    return turn is not None and turn.texts() is not None  # digests of the turn's user messages
 
 
 def _build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
@@ -469,7 +469,7 @@ def _has_artifact(tool: object) -> bool:
 def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
     site = call_sites.get_current_site()
-    if site is not None and not site.model_calls[-1].request_count:
+    if site is not None and not site.model_calls[-1].request_count:  # e.g. the user denied it inside the tool
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL] = True
     if isinstance(output, ToolMessage) and output.status == "error":
@@ -479,7 +479,7 @@ def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput
 
 def _mark_as_fenced(output: ToolOutput, request: ToolCallRequest) -> ToolOutput:
     for message in _list_tool_messages(output, request):
-        message.response_metadata[FENCED_RESULT] = True
+        message.response_metadata[FENCED_RESULT] = True  # tells it from a result that other code put in the history
     return output
 
 

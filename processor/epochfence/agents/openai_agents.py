@@ -140,7 +140,7 @@ def _wrap_tool(
     sdk_tool: FunctionTool,
     find_fence: Callable[[ToolContext[Any]], Fence | None],
     tool: FencedTool | None,
-    scope: ConversationGetter | None,
+    scope: ConversationGetter | None = None,
 ) -> None:
     """Patch the tool in place so that its calls run through `Fence.around`.
 
@@ -330,11 +330,11 @@ class _RestoringFilter:
             if self.restore == "nothing":
                 _CURRENT_RESTORER.set(None)
                 await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
-                return data.model_data.input
+                return data.model_data.input  # only the turn was recorded
             _CURRENT_RESTORER.set(restorer)
             _install_end_hook(data.agent)
             items = await restorer.build_input(self.restore, self.invoked_ids)
-        if current_model_call() is None:
+        if current_model_call() is None:  # not in a sub-agent, which shares this filter
             self.invoked_ids.difference_update(item.get("call_id") for item in items)
         return items
 
@@ -365,9 +365,9 @@ def _wrap_tool_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
     """
     fenced = find_fenced_tool(tool)
     if fenced is not None or tool._is_agent_tool:
-        _wrap_tool(tool, _find_fence, fenced, None)
+        _wrap_tool(tool, _find_fence, fenced)
     elif is_exclusive:
-        _wrap_tool(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, None, None)
+        _wrap_tool(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, tool=None)
 
 
 def _find_fence(context: ToolContext[Any]) -> Fence | None:

@@ -74,9 +74,7 @@ class Undo(HasUuid):
         return tool.undo_of(effect)
 
 
-class FenceInterface(Protocol):
-    """The subset of `Fence` that fenced calls depend on."""
-
+class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depend on
     def has(self, tool: "FencedTool") -> bool:
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
 
@@ -111,12 +109,12 @@ class FencedTool:
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last."""
-    settle_ms: int = SETTLE_MS
+    settle_ms: int = SETTLE_MS  # how long after its deadline a request may still take effect
     max_timeout_ms: int | None = None
     resource: ArgumentsCallback | None = None
-    before: ArgumentsCallback | None = None
-    lookup: Callable[[Undo], Any] | None = None
-    refused: Callable[[Any], object] | None = None
+    before: ArgumentsCallback | None = None  # reads the backend's prior state, for the undo
+    lookup: Callable[[Undo], Any] | None = None  # searches the backend for the call's effect
+    refused: Callable[[Any], object] | None = None  # recognizes a returned value that means "no effect"
     labels: ArgumentsCallback | None = None
     unlogged: frozenset[str] = frozenset()
     given_name: str | None = None

@@ -64,7 +64,6 @@ class EscalatedCalls:
 
     @property
     def summaries(self) -> list[Story]:
-        """The escalated calls, longest-waiting first."""
         return sorted(self._summaries.values(), key=lambda summary: summary.changed_at_ms)
 
     def _load_partition(self, partition: int) -> int:
@@ -121,11 +120,11 @@ class EscalatedCalls:
             return False
         if summary.undo_call_id is not None:
             # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
-            is_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)
+            is_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)  # None: unchanged
             self._summaries[decision.call_id] = _with_latest_undo_failure(summary, decision)
         elif decision.seq <= summary.seq:
             return True  # the summary already includes this decision
-        elif summary.is_about(decision):
+        elif summary.is_about(decision):  # and not about a later call that reuses the id
             # Copy before mutating: another thread may be rendering it.
             summary = self._summaries[decision.call_id] = replace(summary)
             summary.take(decision)

@@ -45,14 +45,12 @@ LiveHistoryT = TypeVar("LiveHistoryT", FileHistory, KafkaHistory)
 
 
 class ExportSource:
-    """An `Archive` that reads one export from its directory."""
-
     def __init__(self, directory: Path) -> None:
         """Raises UsageError if this version cannot read the export, LogError if a file is incomplete."""
         manifest = read_manifest(directory)
         self.prefix = manifest.prefix
-        self.facts = manifest.facts()
-        self.partitions: Mapping[int, Extent] = {
+        self.facts = manifest.facts()  # the topic metadata, which identifies the log
+        self.partitions: Mapping[int, Extent] = {  # the part of each partition's history that is covered
             partition.number: manifest.extent(partition)
             for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }
@@ -171,8 +169,6 @@ class _ExportFileReader:
 
 
 class _ExportedSchemas:
-    """A `SchemaLookup` over the writer schemas stored in an export."""
-
     def __init__(self, file: _ExportFileReader, registry_schemas: Mapping[int, str]) -> None:
         self._file = file
         self._registry_schemas = registry_schemas
@@ -221,10 +217,7 @@ def list_superseded_segments(directory: Path) -> set[Path]:
 
 
 class SegmentedArchive:
-    """An `Archive` that concatenates the segments in a directory, without the live log.
-
-    Raises UsageError if this version cannot read a segment, and LogError if a file is incomplete.
-    """
+    """Raises UsageError if this version cannot read a segment, and LogError if a file is incomplete."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -254,8 +247,6 @@ class SegmentedArchive:
 
 
 class _ArchivedHistory:
-    """One partition across all segments."""
-
     def __init__(self, archive: SegmentedArchive, partition: int) -> None:
         self._archive = archive
         self._partition = partition
@@ -307,8 +298,6 @@ class _ArchivedHistory:
 
 
 class LogWithArchive:
-    """An `Archive` that reads a log's archived records, followed by its live ones."""
-
     def __init__(self, log: Archive, archive: SegmentedArchive) -> None:
         self.log = log
         self._archive = archive
@@ -329,8 +318,6 @@ class LogWithArchive:
 
 
 class _JoinedHistory(Generic[LiveHistoryT]):
-    """One partition of a `LogWithArchive`."""
-
     def __init__(self, archived: _ArchivedHistory, live: LiveHistoryT, topic_metadata: TopicFacts) -> None:
         self._archive = archived
         self._topic_metadata = topic_metadata
@@ -342,7 +329,7 @@ class _JoinedHistory(Generic[LiveHistoryT]):
             return live_bounds
         archived_bounds = self._archive.bounds(topic)
         has_gap = archived_bounds.high_watermark < live_bounds.earliest
-        if has_gap and topic != self._topic_metadata.decisions_topic:
+        if has_gap and topic != self._topic_metadata.decisions_topic:  # missing decisions fail the read instead
             return live_bounds
         return live_bounds._replace(earliest=min(live_bounds.earliest, archived_bounds.earliest))
 
@@ -388,7 +375,7 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
         self._decoder = OutputDecoder(log.lookup)
 
     def _read_archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """Prefer the records that the log file retained, because the archived copies may have been erased."""
+        """Prefer the originals that stayed in the file for `epoch-table`: the archived copies may have been erased."""
         retained_records = self._live.read_retained(topic, start, end)
         retained = next(retained_records, None)
         for record in super()._read_archived(topic, start, end):

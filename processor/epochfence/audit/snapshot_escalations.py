@@ -38,9 +38,9 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
     """Return None if no snapshot lists all of the partition's unfinished calls. Raises ClusterError."""
     with closing(log.open_point_lookup()) as point_lookup:
         latest = point_lookup.fetch_newest_snapshot(partition)
-        if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:
+        if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:  # some calls did not fit
             return None
-        # Also fetch the decision that carries the snapshot, because the caller resumes after it.
+        # Only seqs below `read_from_seq` are fetched. Include the snapshot's own, because the caller resumes after it.
         inclusive = LocatedSnapshot(latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1), latest.offset)
         open_work = fetch_snapshot_work(inclusive, partial(point_lookup.fetch_decisions, partition))
         if open_work is None:
@@ -74,9 +74,9 @@ def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[Comm
 
 
 def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[CommittedDecision]) -> list[Decision]:
-    """Prepend the call's earlier decisions, back to the one that opened it."""
     first = call_decisions[0]
-    earlier = [] if first.decision.call_seq == 1 else point_lookup.fetch_earlier_decisions(first, lambda _: False)
+    is_opening = first.decision.call_seq == 1
+    earlier = [] if is_opening else point_lookup.fetch_earlier_decisions(first, stop_at=lambda _: False)
     return [committed.decision for committed in earlier + call_decisions]
 
 

@@ -1,4 +1,6 @@
-"""Admission control: delay opening a call until the earlier calls that conflict with it have settled.
+"""Admission control: delay opening a call until the earlier calls that conflict with it have *settled*.
+
+A call has settled once neither its tool nor its undo has work left.
 
 - A call with `resources` waits for their holders (see `resources.py`).
 - A call with `alone_on` waits for all unfinished calls with those *targets* (by default, tool and arguments).
@@ -33,7 +35,7 @@ class OverloadedError(BusyError):
     """None of the tool's threads became free in time. The call was not opened."""
 
     def __init__(self) -> None:
-        super().__init__(None)
+        super().__init__(earlier=None)
         self.args = ("it is overloaded, and all its threads are busy with earlier calls",)
 
 
@@ -55,7 +57,6 @@ class EarlierCallWait:
         self._is_overloaded = False
 
     def release(self) -> None:
-        """Leave the resource queues and release the thread slot."""
         self._resource_wait.leave_queues()
         self.release_slot()
 
@@ -83,7 +84,7 @@ class EarlierCallWait:
             self.release_slot()
             return None
         self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
-        if self._slot is None or self._slot.is_held:
+        if self._slot is None or self._slot.is_held:  # None if the tool needs no thread
             return free_resources
         if deadline_s is None:
             self.release_slot()
@@ -132,7 +133,7 @@ class EarlierCallWait:
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.finishes:
+        if target is not None or self._request.tool.finishes:  # an undo could interfere, or in_doubt="finish"
             await self._wait_until_current()
         for other_id in self._open_calls.find_by_target(target):
             if other_id != call_id and await self._is_blocking(other_id):
@@ -140,11 +141,7 @@ class EarlierCallWait:
         return None
 
     async def _is_blocking(self, call_id: str) -> bool:
-        """Return whether this request must wait for a duplicate call.
-
-        It must if the duplicate is aborted or overdue, or is open in the same conversation in another process, which
-        may have died.
-        """
+        """Whether a duplicate is aborted, overdue, or open in this conversation in another, possibly dead, process."""
         call = self._open_calls.calls.get(call_id)
         if call is None or call.aborted_at_ms is not None:
             return True

@@ -7,6 +7,7 @@ Two things can still save the call before the deadline:
 
 `lifecycle.Call` calls `start_first_attempt` and `wait` if its request may start the tool, and `join` otherwise.
 `Permit` is the state of an open call. A *refusal* (NoEffect) is a failure that is known to have had no effect.
+A *slot* is a thread for a sync tool. `run.is_late` means that the call is aborted or past its deadline.
 """
 
 import asyncio
@@ -44,10 +45,7 @@ class OtherTryInDoubtError(EpochfenceError):
 
 
 class SingleAttempt:
-    """Runs an open call's tool for one request, or waits for the request that does.
-
-    `run` holds the state of the local attempt, and `history` receives the call's decisions.
-    """
+    """Serves one request. `run` holds the state of the local attempt, and `history` receives the call's decisions."""
 
     def __init__(
         self,
@@ -72,11 +70,11 @@ class SingleAttempt:
         """The deadline of a takeover attempt in another process."""
         self._ledger: AttemptLedger | None = None
         """The shared record of attempts. Set only if a takeover is possible."""
-        if run.tool.idempotent and CLAIMS_LABEL not in tool_call.labels:
+        if run.tool.idempotent and CLAIMS_LABEL not in tool_call.labels:  # the call locks no resources
             duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
             self._ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
-        self._driver = services.create_driver(history)
+        self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool. With `is_delayed`, record the lease, since replicas cannot infer it from the open time."""
@@ -90,8 +88,7 @@ class SingleAttempt:
             if isinstance(state, Permit):
                 state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
-            # Break the reference cycle, which is costly to garbage-collect.
-            del self._driver
+            del self._driver  # break the reference cycle, which is costly to garbage-collect
             if self._has_attempt and isinstance(state, Committed | Failed):
                 open_calls.runs.pop(self.run.call_id, None)
             elif self._has_attempt:
@@ -111,7 +108,7 @@ class SingleAttempt:
             self._permit = state
             self._ledger = None
         recovery_tasks = []
-        if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:
+        if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:  # not running here
             if self.run.tool.lookup is not None:
                 lookup = _complete_by_lookup(self._call_log, self._request, state, self._ledger)
                 recovery_tasks.append(asyncio.create_task(lookup))
@@ -155,7 +152,7 @@ class SingleAttempt:
                 if slot is not None:
                     await slot.wait()
                 if self.run.rejects_nested_calls or not await self._prerequisites.prepare_retry(self.run):
-                    return
+                    return  # e.g. this call or an enclosing one was aborted meanwhile
                 acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(snapshot)
             except ClusterError:
                 return  # the call ends at its deadline
@@ -209,7 +206,7 @@ class SingleAttempt:
     async def _execute(self, call: RunningCall, free_resources: list[FreeResource]) -> bytes:
         """Write the prerequisites, run the tool and update the run's phase. A refusal rolls back nested calls."""
         try:
-            before = await self._prerequisites.complete(self.run, free_resources)
+            before = await self._prerequisites.complete(self.run, free_resources)  # the backend's prior state
             result = await _execute_with_lookup(self._request, call, before)
         except NoEffect as refusal:
             if call.attempt > 1 or not await _block_further_attempts(self._ledger):
@@ -266,6 +263,7 @@ async def _complete_by_lookup(log: CallLog, request: Request, permit: Permit, le
             return
         deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
         key = permit.idempotency_key
+        # A stand-in for attempt 1, whose execution id is unknown here.
         tool_run = ToolRun(tool_call.call_id, tool_call.tool, tool_call.arguments, permit.token, key, "", deadline_s, 1)
         effect = build_lookup_effect(tool_run, None if start is None else start.before, request.labels)
         try:

@@ -1,7 +1,7 @@
 """Transactions (sagas): blocks of user code whose fenced calls are rolled back together.
 
 A transaction is a parent call whose "tool" just waits for the block to exit. If the block raises or times out, that
-call is aborted, which undoes its nested calls. `Ended` is the result of a call.
+call is aborted, which undoes its nested calls. `Ended` is a call's result, and `Run` its state in this process.
 
 No call may be in flight at commit:
 
@@ -107,10 +107,10 @@ class Transaction:
         if conversation:
             parts.append(conversation)
         if outer is not None:
-            parts.append(str(outer.lineage))
+            parts.append(str(outer.lineage))  # identifies the parent call
         if step:
             parts.append(step)
-        if occurrence:
+        if occurrence:  # the number of earlier transactions with this name in the step
             parts.append(f"#{occurrence}")
 
         def run_id(number: int) -> str:
@@ -138,8 +138,8 @@ class Transaction:
             return call_result
         self.is_repeated = True
         self.outer = Run(self._tool, call_result.outcome.call_id, outer, self._services.record_heartbeat)
-        self.outer.mark_opened(call_result.outcome.incarnation, None)
-        self.outer.has_ended = True
+        self.outer.mark_opened(call_result.outcome.incarnation, lineage=None)
+        self.outer.has_ended = True  # rejects new nested calls
         return None
 
     async def _execute(self, call: RunningCall) -> bytes:
@@ -148,7 +148,7 @@ class Transaction:
         error = await self._block_exit
         if error is not None:
             if call.run.unlogged_arguments:
-                withhold_message(error)
+                withhold_message(error)  # it may quote them, so keep it out of the log
             raise AbortedError(error)
         return b"{}"
 
@@ -262,6 +262,7 @@ class Transaction:
         if isinstance(error, ClusterError):
             raise error
         call_result = call.rollback_task.result() if error is None else None
+        # `run` is None if another request opened the call.
         if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self.name)
@@ -274,7 +275,7 @@ class Transaction:
 
     def _end_block(self, error: BaseException | None) -> None:
         assert self.outer is not None
-        self.outer.has_ended = True
+        self.outer.has_ended = True  # rejects new nested calls
         if not self._block_exit.done():
             self._block_exit.set_result(error)
 

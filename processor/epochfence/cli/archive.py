@@ -125,7 +125,6 @@ def _format_summary(result: ArchiveResult, directory: Path, *, is_applied: bool,
 
 
 def _explain_retained_calls(result: ArchiveResult, requested_cutoff_ms: int, *, is_file_log: bool) -> Iterator[str]:
-    """Yield the reasons why calls past the cutoff remain in the log, with remedies."""
     if result.open_call_ids:
         yield (
             f"{len(result.open_call_ids):,} old calls stay with their bodies, because they are open or need a "

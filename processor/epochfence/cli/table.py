@@ -63,22 +63,22 @@ def table(
     configure_logs()
     printer = LinePrinter()
     if call_id is None:
-        standing_calls, undos = listing.scan_effects_and_undos()
+        standing_calls, undo_states = listing.scan_effects_and_undos()  # the states of rollbacks, by undo call id
         has_unrelated_filter = (status is not None or unsettled) and not standing
         if standing_calls and not as_json and not has_unrelated_filter:
             printer.print_text(_build_alert(standing_calls, bootstrap_servers, prefix))
-        print_table(printer, listing.read_partitions(table_filter, undos), as_json, undos)
+        print_table(printer, listing.read_partitions(table_filter, undo_states), as_json, undo_states)
         return
-    call, undos = listing.read_call_with_undo(call_id)
+    call, undo_states = listing.read_call_with_undo(call_id)
     if call is None:
         raise EpochfenceError(
             f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table: it was never opened, or "
             "it is closed and forgotten. `epochfence decisions --call` shows its decisions"
         )
     if as_json:
-        print_json_line(encode_call_json(call, undos))
+        print_json_line(encode_call_json(call, undo_states))
     else:
-        print_call(printer, call, undos)
+        print_call(printer, call, undo_states)
 
 
 def _parse_status(name: str | None) -> Status | None:
@@ -91,7 +91,7 @@ def _parse_status(name: str | None) -> Status | None:
 
 def _build_alert(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
     counts_by_tool = Counter[str | None](record.tool for record in records)
-    # Flagged calls cannot be undone by `resolve`, because rules version 1 dropped their arguments.
+    # Without `may_stand`, a call is only flagged: `resolve` cannot undo it, as rules version 1 dropped its arguments.
     flagged_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
     tools_without_undo = fetch_tools_without_undo(calls, bootstrap_servers, prefix)

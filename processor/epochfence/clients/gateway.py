@@ -9,6 +9,8 @@ of docs/protocol.md across crashes:
    is then *settled*.
 3. A start that a previous process left without a result is reported as UNKNOWN, because the tool may have run. An
    idempotent tool is rerun instead, if its token is still live.
+
+The inherited `_dispatches.get` returns None once a token is no longer live, as after a timeout has *fenced* it.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -80,8 +82,8 @@ class ToolGateway(DispatchLoop):
         asyncio.run(main())
     """
 
-    skips_finished_calls = True
-    answers_with = Result
+    skips_finished_calls = True  # startup need not read their decisions
+    answers_with = Result  # the event type that reports an outcome
 
     def __init__(
         self,
@@ -167,7 +169,6 @@ class ToolGateway(DispatchLoop):
             self._report_unknown(self._pending_reruns.pop(key))
 
     async def _close(self) -> None:
-        """Wait for the journal's last writes."""
         await self._start_writer.close()
         await self._result_writer.close()
 
@@ -189,7 +190,6 @@ class ToolGateway(DispatchLoop):
     # ---- running a tool ----------------------------------------------------------------------------------------------
 
     async def _handle_dispatch(self, open_dispatch: OpenDispatch) -> None:
-        """Claim the dispatch in the journal, run its tool, and report the result."""
         function = self._tools.get(open_dispatch.tool)
         if function is None and self._unknown_tools == "leave":
             self._warn_unknown_tool(open_dispatch.tool)
@@ -250,14 +250,11 @@ class ToolGateway(DispatchLoop):
         return True
 
     async def _report_not_run(self, start: Start) -> None:
-        """Report a call that was fenced between journaling its start and running its tool.
-
-        It had no effect, unless a previous process ran the tool.
-        """
+        """Report a call fenced just after its start was journaled. Only a previous process can have run its tool."""
         if (start.call_id, start.token) in self._interrupted:
-            await self._report_outcome(start, Outcome.UNKNOWN, None, _INTERRUPTED_REASON)
+            await self._report_outcome(start, Outcome.UNKNOWN, payload=None, reason=_INTERRUPTED_REASON)
         else:
-            await self._report_outcome(start, Outcome.FAILURE, None)
+            await self._report_outcome(start, Outcome.FAILURE, payload=None)
 
     # ---- reporting results -------------------------------------------------------------------------------------------
 
@@ -268,7 +265,7 @@ class ToolGateway(DispatchLoop):
 
     async def _report_outcome(self, start: Start, outcome: Outcome, payload: bytes | None, reason: str = "") -> None:
         """Journal a result, then send it. `reason` explains an unknown outcome."""
-        result = RecordedAnswer(new_id(reason), outcome, payload)
+        result = RecordedAnswer(new_id(reason), outcome, payload)  # the event id carries the reason
         fenced_error: FencedError | None = None
         try:
             await self._result_writer.submit((start, result))
@@ -306,9 +303,9 @@ class ToolGateway(DispatchLoop):
         """Replace an oversized result. A success becomes UNKNOWN and is undone, since the planner cannot get it."""
         self._undecided_results.pop(result.event_id, None)
         if result.outcome is Outcome.SUCCESS:
-            await self._report_outcome(start, Outcome.UNKNOWN, None, ReasonCode.RESULT_TOO_LARGE)
+            await self._report_outcome(start, Outcome.UNKNOWN, payload=None, reason=ReasonCode.RESULT_TOO_LARGE)
         else:
-            await self._report_outcome(start, result.outcome, None)
+            await self._report_outcome(start, result.outcome, payload=None)
 
     def _on_decision(self, committed: CommittedDecision) -> None:
         """Settle a start once its result is decided, or replace the result if it was rejected as oversized."""

@@ -275,7 +275,7 @@ class Planner:
                     committed = await wait_for_decision(history, deadline_s)
                     if committed is None:
                         break
-                    if committed.decision.status is not None:
+                    if committed.decision.status is not None:  # None if the event reached no call
                         state = await history.resolve_state(committed)
             except ClusterError as error:
                 return Unknown(call_id, str(error))
@@ -296,10 +296,7 @@ class Planner:
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> CallOutcome:
-        """Have a gateway run the tool, and wait for the outcome.
-
-        Requests a fence at the deadline. See `open` for the arguments.
-        """
+        """Have a gateway run the tool, and wait for the outcome, fencing at the deadline. See `open` for arguments."""
         call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         with self._watch(call.call_id) as history:
             state = await history.submit(call, self._decision_timeout_ms)
@@ -337,7 +334,7 @@ class Planner:
             raise UsageError("this function has no name: give the name of the tool with tool=…")
         validate_tool_functions({name: function})
         call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
-        call.event_id = new_opening_id(self._decision_timeout_ms)
+        call.event_id = new_opening_id(self._decision_timeout_ms)  # tells other planners how long this one waits
         owner_loop = get_owner_loop(self._connection)
         if owner_loop is None:
             return await self._run(call, function, idempotent)
@@ -403,7 +400,6 @@ class Planner:
         terms: Terms | None,
         labels: Mapping[str, str] | None,
     ) -> ToolCall:
-        """Validate the arguments and build the event that opens a call."""
         terms = terms or self._terms
         if call_id is None:
             call_id = mint()
@@ -462,5 +458,5 @@ def _validate_call_options(tool: str, timeout_ms: int, runner: str, idempotency_
 def _is_open(state: PermitOrOutcome) -> bool:
     """Whether the call can still change without a new request."""
     if isinstance(state, Committed | Failed | Compensated):
-        return state.unsettled
+        return state.unsettled  # a late effect still awaits its undo
     return isinstance(state, Permit | Compensating)

@@ -63,10 +63,7 @@ def get_sqlstate(error: DBAPIError) -> str | None:
 
 
 class SqlTransactions:
-    """Runs functions on an engine, each in its own transaction. Threads may share it.
-
-    Raises UsageError for an asyncio engine, because its connections belong to one event loop.
-    """
+    """Thread-safe. Raises UsageError for an asyncio engine, because its connections belong to one event loop."""
 
     def __init__(self, engine: Engine) -> None:
         if engine.dialect.is_async:
@@ -131,10 +128,7 @@ class SqlTransactions:
 
 @contextmanager
 def _configure_prepared_statements(connection: Connection, use_prepared: bool) -> Iterator[None]:
-    """Disable psycopg's prepared statements in this block, unless `use_prepared`.
-
-    psycopg prepares a statement after five uses, which fails if a pooler shares the connections.
-    """
+    """Unless `use_prepared`, keep psycopg from preparing a statement after five uses, which fails behind a pooler."""
     driver: Any = connection.connection.driver_connection
     if use_prepared or not hasattr(driver, "prepare_threshold"):
         yield

@@ -25,7 +25,6 @@ def _get_trace_module() -> Any:
 
 
 def is_tracing() -> bool:
-    """Whether the program has imported OpenTelemetry."""
     return _get_trace_module() is not None
 
 
@@ -33,10 +32,7 @@ def is_tracing() -> bool:
 def span(
     operation: str, tool: str, *, call_labels: Mapping[str, str] | None = None, **attributes: str
 ) -> Iterator[None]:
-    """Run the block in a span named "<operation> <tool>".
-
-    Its parent is the span recorded in `call_labels`, or the current span if that is None.
-    """
+    """Run the block in a span "<operation> <tool>", under the span in `call_labels` or, if None, the current one."""
     trace = _get_trace_module()
     if trace is None:
         yield

@@ -71,7 +71,7 @@ async def _request_seat(planner: Planner, call: story.DemoCall) -> None:
 async def _wait_for_application(
     context: ScenarioContext, call: story.DemoCall, description: str, *, steps: int
 ) -> None:
-    condition = story.make_step_condition(context.journal, call.call_id, steps)
+    condition = story.make_step_condition(context.journal, call.call_id, steps)  # the application has acted that often
     try:
         async with timeout(story.SCENARIO_TIMEOUT_S):
             while not condition():
@@ -82,8 +82,6 @@ async def _wait_for_application(
 
 
 class _SeatTool:
-    """The tool and its undo."""
-
     def __init__(self, context: ScenarioContext) -> None:
         self._context = context
 

@@ -77,7 +77,6 @@ def iter_table_rows(changes: list[ChangedCall], checkpoint: Checkpoint) -> Itera
 
 
 def to_changed_calls(table_changes: TableChanges) -> list[ChangedCall]:
-    """List a transaction's changed calls, followed by its expired ones."""
     changes = [ChangedCall(call_id, record) for call_id, record in table_changes.changed.items()]
     changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(table_changes.expired)]
     return changes

@@ -41,7 +41,6 @@ class TimeMerge:
         return len(self._buffers.get(partition, ())), self._buffered_bytes.get(partition, 0)
 
     def add(self, record: CommittedRecord) -> None:
-        """Add the next record of its partition."""
         partition = record.partition
         queue = self._buffers.setdefault(partition, deque())
         if not queue:

@@ -29,7 +29,7 @@ _RESTART_HINT = "its undo waits for the next daemon: start the client that made 
 _STATE_BY_STATUS = {
     Status.INFLIGHT: STATE_RUNNING,
     Status.COMPENSATING: STATE_UNDOING,
-    Status.COMMITTED: STATE_UNDOING,
+    Status.COMMITTED: STATE_UNDOING,  # open only while a late effect is being undone
     Status.ESCALATED: STATE_ESCALATED,
 }
 
@@ -63,8 +63,7 @@ async def fetch_statuses(config_path: Path | None) -> list[ConfigStatus]:
 def _iter_configs(config_path: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
     """Yield the path and state directory of the given config, or of each previously used one that still exists."""
     if config_path is not None:
-        # Raises UsageError if the file is invalid.
-        read_config(config_path)
+        read_config(config_path)  # raises UsageError if the file is invalid
         yield config_path.resolve(), get_daemon_files(config_path)
         return
     for files in iter_daemon_files():
@@ -94,7 +93,7 @@ async def _fetch_status(path: Path, files: DaemonFiles) -> ConfigStatus:
         return ConfigStatus(str(path), is_daemon_running, calls, str(error) or "the log does not answer")
     exited_runners = {daemon.get_or_create_name() for daemon in daemons if not daemon.is_in_use}
     if daemons and not is_daemon_running:
-        exited_runners.add(NO_RUNNER)
+        exited_runners.add(NO_RUNNER)  # undo calls and rollbacks, which belong to no particular daemon
     calls = [_mark_daemon_exited(call) if call.by in exited_runners else call for call in calls]
     return ConfigStatus(str(path), is_daemon_running, calls, None)
 
@@ -107,7 +106,6 @@ def _mark_daemon_exited(call: OpenCallStatus) -> OpenCallStatus:
 
 
 async def _fetch_open_calls(server_name: str, blocker_by_call_id: dict[str, str | None]) -> list[OpenCallStatus]:
-    """Fetch the open calls to a server's tools from the event log, oldest first."""
 
     def is_open(record: CallRecord) -> bool:
         return not record.closed and record.tool.startswith(f"{server_name}/")

@@ -45,7 +45,7 @@ from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, build_event_decoders
 
-REPAIR_SLOT = "repair"
+REPAIR_SLOT = "repair"  # determines the static member id and the transactional id
 _JOIN_TIMEOUT_S = 30.0
 _POLL_INTERVAL_S = 0.5
 
@@ -62,8 +62,6 @@ class DeletedInputs(NamedTuple):
 
 @dataclass
 class RepairPlan:
-    """The repairs that one partition needs, if any."""
-
     partition: int
     gaps: list[DeletedInputs] = field(default_factory=list)
     rebuilds_table: bool = False
@@ -99,8 +97,6 @@ class RepairPlan:
 
 
 class RepairPlanner:
-    """Works out a partition's repairs, and produces the records that apply them."""
-
     def __init__(
         self,
         topic_metadata: TopicFacts,
@@ -186,11 +182,11 @@ class RepairPlanner:
         """
         assert plan.recovered is not None
         state = plan.recovered.state
-        rewrite = plan.recovered.rewrite
+        rewrite = plan.recovered.rewrite  # the rows to write if the table is wrong, or merely behind
         unchanged_offsets = list(state.next_offsets)
         if plan.rebuilds_table and rewrite is not None:
             for key in self._find_stale_keys(history, rewrite):
-                sink.write_table_row(plan.partition, key, None)
+                sink.write_table_row(plan.partition, key, None)  # a tombstone
             sink.write_table_row(plan.partition, CHECKPOINT_KEY, None)
             yield unchanged_offsets
         if rewrite is not None:
@@ -204,11 +200,10 @@ class RepairPlanner:
         task = PartitionTask(plan.partition, self._topics, state.partition.parameters, self._decoders, state)
         for gap in plan.gaps:
             task.skip_deleted_inputs(self._topics.input_topics.index(gap.topic), gap.last + 1, now_ms, sink)
-        task.seal(now_ms, sink)
+        task.seal(now_ms, sink)  # writes the checkpoint
         yield list(task.next_offsets)
 
     def _find_stale_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
-        """Return the keys in the existing table that the rebuilt one does not have."""
         topic = self._topics.table_topic
         keys = {record.key or b"" for record in history.read(topic, *history.bounds(topic))}
         keys -= {call_id.encode() for call_id in rewrite.records}
@@ -338,7 +333,7 @@ class ClusterRepairer:
             for plan in plans:
                 if not plan.is_needed:
                     continue
-                metadata = "" if plan.recovered is None else str(plan.recovered.state.head)
+                metadata = "" if plan.recovered is None else str(plan.recovered.state.head)  # the last checkpoint
                 history = self._open_history(plan.partition)
                 for next_offsets in self._planner.write_transactions(plan, history, wall_clock_ms(), sink):
                     pairs = zip(self._topics.input_topics, next_offsets, strict=True)

@@ -24,9 +24,7 @@ _KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9
 
 
 class TopicDefinition(NamedTuple):
-    """A topic to create. `name` includes the topic prefix."""
-
-    name: str
+    name: str  # includes the topic prefix
     doc: str
     partitions: int
     replication: int

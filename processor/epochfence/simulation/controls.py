@@ -53,7 +53,6 @@ class NoFence(LineFold):
     def __init__(self, parameters: Parameters) -> None:
         super().__init__(parameters)
         self._records: dict[str, CallRecord] = {}
-        """The record of each call after its last event."""
 
     def decide(self, line: bytes) -> Decision:
         decision = super().decide(line)

@@ -23,8 +23,6 @@ StatePair = tuple[SearchState, SearchState]
 
 @dataclass(frozen=True, slots=True)
 class IndependenceResult:
-    """The outcome of a two-call exploration. `broken` describes the first violation, if any."""
-
     states: int
     expected: int
     """The state count predicted from the single-call exploration, up to `depth`."""
@@ -32,7 +30,7 @@ class IndependenceResult:
     complete: bool
     """Whether the state space was exhausted."""
     seconds: float
-    broken: str | None
+    broken: str | None  # the first violation, if any
 
 
 def explore_two_calls(

@@ -1,8 +1,10 @@
 """`CallView` folds the processor's decisions about one tool call into the fields that `call_data.py` defines.
 
 For example, a booking opens (RUNNING), times out (BEING_UNDONE), and its undo sends an OK (UNDONE). An OK is the
-Compensation event that closes a call. An operator can send one too, as can a fence that "finishes" the call with its
-late result. Both may keep the effect (KEPT). In field names, "answer" is the tool's result and "given up" is aborted.
+Compensation event that closes a call. An operator can send one too, as can the agent (`Closer.FENCE`) when it
+*finishes* the call with its late result. Both may keep the effect (KEPT). `Verdict.FENCE` is unrelated: it starts a new
+epoch. In field names, "answer" is the tool's result, "given up" is aborted, and `orphaned_effect` marks a rejected
+result that may have had an effect.
 
 Every decision repeats the call's status and live epoch, so a view may start anywhere or skip decisions. Its state is
 correct again after the next change, and only the details from the skipped decisions are missing.
@@ -53,7 +55,7 @@ class CallView(CallData):
 
     def take(self, decision: Decision, event: Event | None = None) -> bool:
         """Apply the next decision, with its input event if available. Return whether `state` changed."""
-        if decision.status is None:
+        if decision.status is None:  # not about an existing call
             return False
         self._copy_protocol_state(decision)
         if decision.reason is Reason.WRONG_INCARNATION or self._is_redundant_ok(decision):
@@ -74,7 +76,7 @@ class CallView(CallData):
         """Apply the metadata that only the ToolCall event carries. Call this before `take`."""
         order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
-        self.holds_up_others = order is not None and bool(order.group)
+        self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
         self.has_undo = not (failed_undos.is_opened_by_fence(call) and failed_undos.has_no_undo(call))
         self.is_finishing |= finishing.is_finishing(call.labels)
 
@@ -86,9 +88,9 @@ class CallView(CallData):
         self.tool = decision.tool or self.tool
         self.status = decision.status
         self.live_epoch = decision.live_epoch
-        self.unsettled = decision.unsettled
+        self.unsettled = decision.unsettled  # an orphaned effect still awaits its undo
         if decision.verdict is Verdict.COMMIT:
-            self.lost_arguments = self.has_arguments and decision.rules_version == 1
+            self.lost_arguments = self.has_arguments and decision.rules_version == 1  # version 1 drops them
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
@@ -97,6 +99,7 @@ class CallView(CallData):
             self.take_tool_call(event)
 
     def _apply_timeout(self, decision: Decision) -> None:
+        # A cancellation or an operator's request for an undo stops finishing. A Timeout for a late result resumes it.
         if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR) or resolutions.opens_operator_epoch(decision):
             return
         self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
@@ -110,7 +113,7 @@ class CallView(CallData):
             self._store_bodies(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        self.is_reported = False
+        self.is_reported = False  # this undo covers the effects reported so far
         self.given_up_why = self.given_up_why or _describe_abort(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
@@ -118,8 +121,8 @@ class CallView(CallData):
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
-        if self.answer_source is None:
-            self.answer = self.answer or dispatch.evidence
+        if self.answer_source is None:  # no success was recovered by finishing
+            self.answer = self.answer or dispatch.evidence  # the newest payload that reported an effect
         else:  # prefer the newer payload: the stored one may be an earlier attempt's error
             self.answer = dispatch.evidence or self.answer
 
@@ -163,9 +166,9 @@ class CallView(CallData):
         if decision.unsettled:  # the call has run out of epochs for further undos
             return
         self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or decision.rules_version == 1
+        self.is_only_flagged = self.lost_arguments or decision.rules_version == 1  # must be undone by hand
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
-            self.was_not_final = True
+            self.was_not_final = True  # the tool succeeded after its undo
 
     # ---- undo results ------------------------------------------------------------------------------------------------
 
@@ -184,7 +187,7 @@ class CallView(CallData):
     def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
-            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:
+            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # a second OK
                 self._apply_ok(decision)
         elif is_accepted or decision.reason is Reason.STALE_EPOCH:
             self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
@@ -200,7 +203,7 @@ class CallView(CallData):
         self.is_finished = resolution.closed_by is Closer.FENCE
         self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
         is_after_report = self.reported_in_epoch is not None and decision.live_epoch > self.reported_in_epoch
-        if decision.verdict is Verdict.SETTLE and is_after_report:
+        if decision.verdict is Verdict.SETTLE and is_after_report:  # the OK closes the reported effect
             self.reported_in_epoch = None
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
@@ -223,7 +226,7 @@ class CallView(CallData):
         if self.is_reported and state in (State.UNDONE, State.KEPT):
             return State.NEEDS_A_PERSON  # this undo was dispatched before the effect was reported
         if self.is_finishing and state is State.BEING_UNDONE:
-            return State.RUNNING  # the fence defers the undo during forward recovery
+            return State.RUNNING  # the agent defers the undo while it is finishing the call
         return state
 
     def _transition_to(self, state: State | None, at_ms: int) -> bool:

@@ -51,8 +51,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._client_jobs: set[object] = set()
         self._pacer = _PacingSelector(self)
         super().__init__(self._pacer)
-        # The only socket so far is asyncio's self-pipe.
-        self._pacer.ignore_open_sockets()
+        self._pacer.ignore_open_sockets()  # the only one so far is asyncio's self-pipe
 
     def time(self) -> float:
         """The loop's virtual time in seconds."""

@@ -68,10 +68,7 @@ def read_file(path: Path) -> str:
 
 
 def iter_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """Yield UTF-8 lines without their LF, CR or CRLF endings, dropping trailing blank lines.
-
-    Raises TextError if a line is too long.
-    """
+    """Yield UTF-8 lines without LF, CR or CRLF, dropping trailing blank ones. Raise TextError if one is too long."""
     pending_blank_lines = 0
     for line in _split_lines(_transcode_to_utf_8(chunks)):
         if line is None:

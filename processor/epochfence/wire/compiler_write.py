@@ -20,8 +20,6 @@ LIMIT = varint.SMALL_LIMIT
 
 
 class BaseEncoderSource(SourceBuilder):
-    """A source builder with lookup tables of encoded enum symbols."""
-
     def __init__(self, name: str, enums: Mapping[str, type[StrEnum]]) -> None:
         super().__init__(name)
         self.enums = enums
@@ -39,8 +37,6 @@ class BaseEncoderSource(SourceBuilder):
 
 
 class EncoderSource(BaseEncoderSource):
-    """Builds the source of an encoder for the `root` record type."""
-
     def __init__(
         self, root: Record, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], version: str = ""
     ) -> None:
@@ -59,8 +55,8 @@ class EncoderSource(BaseEncoderSource):
         self.emit_item_functions(root)
         with self.block(f"def {self.name}(r: {root.name}) -> bytes:"):
             with self.block("try:"):
-                self.emit_unpack(root, "r", "")
-                self.emit_return(self.build_record_exprs(root, ""))
+                self.emit_unpack(root, source="r", prefix="")
+                self.emit_return(self.build_record_exprs(root, prefix=""))
             with self.block("except KeyError:"):
                 self.line(f'raise EncodeError("{root.name}: a value is not one of the symbols of its enum") from None')
 
@@ -83,8 +79,8 @@ class EncoderSource(BaseEncoderSource):
         self.emitted_functions.add(name)
         with self.block(f"def {name}(r: {shapes.to_annotation(item)}) -> bytes:"):
             if isinstance(item, Record):
-                self.emit_unpack(item, "r", "")
-                self.emit_return(self.build_record_exprs(item, ""))
+                self.emit_unpack(item, source="r", prefix="")
+                self.emit_return(self.build_record_exprs(item, prefix=""))
             else:
                 self.emit_return(self.build_value_exprs(item, "r"))
         self.line()

@@ -8,7 +8,11 @@ process crashed before saving the result, the call is *lost*, and is reported so
 model saw them pending), `taken_back` (rolled back) and `lost_and_undone`.
 
 A request's `path` lists the model tool calls that enclose it; each sub-agent adds one. Its `tool_depth` is the path
-length at the innermost enclosing fenced tool, or 0 if there is none.
+length at the innermost enclosing fenced tool, or 0 if there is none. Calls have three kinds of id: the log's `call_id`,
+the model's `tool_call_id`, which may repeat, and a *site id*, which tells such model calls apart.
+
+A *turn* is a user message and the work on it. It `is_unanswered` until the model first replies, and `is_declared` if
+the application supplied its id. `is_known(tool_call_id, tool)` checks whether the history has a result.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -53,14 +57,11 @@ _IsModelCallMissing = Callable[[ledgers.CallRequested | RequestView], bool]
 
 @dataclass(frozen=True)
 class MissedCallsReader:
-    """Reads a conversation for the agent running at `site`. Use it only on the fence's event loop.
-
-    `tools` is keyed by each tool's name in the log.
-    """
+    """Use it only on the fence's event loop."""
 
     runtime: Calls
-    tools: Mapping[str, FencedTool]
-    site: CallSite | None
+    tools: Mapping[str, FencedTool]  # by name in the log
+    site: CallSite | None  # what encloses the agent; it has `model_calls` if this is a sub-agent
     agent: str
 
     async def read_for_application(
@@ -69,14 +70,14 @@ class MissedCallsReader:
         """Implement `Fence.missed`, which also covers calls made in `fence.step`."""
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
-        is_model_call_missing = _make_is_missing([], is_known, ())
-        has_result = None if is_known is assume_known else cache(is_known)
+        is_model_call_missing = _make_is_missing(is_known, parent_path=[])
+        has_result = None if is_known is assume_known else cache(is_known)  # None: the application gave no check
         bookmarked_ids = []
 
         def is_missing(entry: RequestView) -> bool | None:
             if not entry.is_step_call:
                 return is_model_call_missing(entry)
-            lost = steps.is_lost(conversation, entry, has_result)
+            lost = steps.is_lost(conversation, entry, has_result)  # None while its caller is still waiting
             if lost is not None:
                 bookmarked_ids.append(entry.call_id)
             return lost
@@ -112,13 +113,13 @@ class MissedCallsReader:
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
         if turn is None:
-            unseen = await self._fetch_unseen(conversation, bookmark, _make_is_missing([], is_known, ()))
+            unseen = await self._fetch_unseen(conversation, bookmark, _make_is_missing(is_known, parent_path=[]))
             return await self._report(conversation, unseen)
 
         # 1. Read the ledger entries that the history has not seen.
         turn_log = TurnLog(self.runtime.log, self.agent, conversation, turn, bookmark)
         head, start = await turn_log.begin_reading(has_open_calls=has_open_calls)
-        if head is None:
+        if head is None:  # the log does not support ledgers
             return Missed(start)
         entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, start, turn.run)
 
@@ -133,7 +134,7 @@ class MissedCallsReader:
         if get_results and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
             denied = await fetch_overridden_ids(self.runtime.log, requests, get_results)
         overridden |= denied
-        is_missing = _make_is_missing([], is_known, (), overridden)
+        is_missing = _make_is_missing(is_known, parent_path=[], overridden=overridden)
         # If `start` was recovered from the log, the history's results also include those of calls before it.
         if start != bookmark and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
             await self._consume_older_results(start, conversation, head, is_missing)
@@ -165,11 +166,11 @@ class MissedCallsReader:
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
-        is_missing = _make_is_missing(site.path, is_known, site.model_calls[-1].sub_agent_sites)
+        is_missing = _make_is_missing(is_known, site.path, site.model_calls[-1].sub_agent_sites)
         run = site.exclusive_run
         head = None
         if run is not None and run.has_begun_in(self.runtime.log) and run.conversation == conversation:
-            head = await run.check()
+            head = await run.check()  # raises if a newer agent run has taken over the conversation
         unseen = await self._fetch_unseen(conversation, bookmark, is_missing, head)
         return await self._report(conversation, unseen, site.path)
 
@@ -202,7 +203,7 @@ class MissedCallsReader:
 
     async def _report(self, conversation: str, unseen: Unseen, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
-        unseen.lost = [await self.runtime.add_facts(logged) for logged in unseen.lost]
+        unseen.lost = [await self.runtime.add_facts(logged) for logged in unseen.lost]  # details of an abort
         unseen.ends = [await self.runtime.add_facts(logged) for logged in unseen.ends]
         calls = [to_missed_call(logged, len(parent_path), self.tools.get(logged.call.tool)) for logged in unseen.lost]
         drafts = draft_updates(unseen, len(parent_path))
@@ -212,6 +213,7 @@ class MissedCallsReader:
         completed = [logged for logged in unseen.ends if logged.call.call_id in updated_ids]
         in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
         await self.runtime.record_told(conversation, [*unseen.lost, *in_effect])
+        # A notice applies to every history, and a correction only to one that contains the call's tag (`mark`).
         notices = [update.note for update in updates if update.audience is Audience.EVERY]
         corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notices, corrections, updates)
@@ -286,18 +288,19 @@ def _set_flags(missed: Missed, earlier: Container[str], overridden: Container[st
     def flag(call: MissedCall) -> MissedCall:
         return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
 
+    # `news` are one-line updates on calls. `answered` is set if a call that the model saw pending has succeeded.
     updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
     return replace(missed, calls=list(map(flag, missed.calls)), news=updates)
 
 
 def _make_is_missing(
-    parent_path: CallPath, is_known: IsKnown, current_attempt_sites: Container[str], overridden: Container[str] = ()
+    is_known: IsKnown, parent_path: CallPath, live_site_ids: Container[str] = (), overridden: Container[str] = ()
 ) -> _IsModelCallMissing:
     """Build a predicate: is this ledger entry missing from the history of the agent at `parent_path`?
 
     - `is_known` consumes a result on each match, so it is consulted once per model call.
     - Calls nested in a fenced tool are never lost, because that tool's result covers them.
-    - Nor are those in `current_attempt_sites`: this sub-agent or a sibling run by the same tool has them.
+    - Nor are those in `live_site_ids`: this sub-agent or a sibling run by the same tool has them.
     - An `overridden` call is lost despite having a result, unless it has been restored since.
     """
     depth = len(parent_path)
@@ -313,7 +316,7 @@ def _make_is_missing(
         if model_call not in is_known_by_call:
             is_restored = any(is_known(new_id, name) for new_id in list_restored_ids(entry.call_id))
             has_result = is_restored or is_known(tool_call_id, name)
-            is_known_by_call[model_call] = has_result or site_id in current_attempt_sites
+            is_known_by_call[model_call] = has_result or site_id in live_site_ids
             if is_restored:
                 restored.add(model_call)
         is_still_overridden = entry.call_id in overridden and model_call not in restored

@@ -92,7 +92,7 @@ def build_aborted_error(
         details = replace(details, error=details.error._replace(message=message))
     report = texts.describe_failure(tool, outcome, details)
     error = _build_error(tool, outcome, report, texts.describe_advice(outcome, details), message)
-    error._may_stay = classify_effect(outcome, details) not in NOT_DONE
+    error._may_stay = classify_effect(outcome, details) not in NOT_DONE  # neither absent nor being undone
     return error
 
 
@@ -119,7 +119,7 @@ def describe_completion(call: str, outcome: object, details: AdviceInputs) -> st
         return f"{call} could be neither finished nor undone, and its effect may stand. {FLAGGED} {_DO_NOT_REPEAT}"
     advice = _RETRY_IF_STILL_WANTED
     if isinstance(outcome, AbortedState):
-        advice = texts.describe_advice(outcome, replace(details, is_restored=True))
+        advice = texts.describe_advice(outcome, replace(details, is_restored=True))  # as for an interrupted run
     return f"{call} has ended, and no effect of it stands. {advice}"
 
 

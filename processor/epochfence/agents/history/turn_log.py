@@ -2,7 +2,8 @@
 
 The ledger is an append-only list of calls and `TurnMark`s, and a *bookmark* is a cursor into it. An application may
 *declare* two ids: `turn`, and `after`, the last turn it has stored. Without them, `TextReceipts` infers turns from
-message text.
+message text. A *turn* is a user message and the work on it; it `is_unanswered` until the model first replies. A *lost*
+call is missing from the chat history. A ledger's *head* has its entry count, and is None if the log has no ledgers.
 
 1. If the history has a bookmark, start there.
 2. Otherwise use the bookmark recorded at the end of the turn `after`. If that turn was interrupted or is the current
@@ -30,10 +31,7 @@ log = Logger()
 
 
 class TurnLog:
-    """Ledger access for one model request. Use it only on the fence's event loop.
-
-    Methods that write raise SupersededError if a newer exclusive run has taken over the conversation.
-    """
+    """Serves one model request, on the fence's event loop only. Writes raise SupersededError in a replaced run."""
 
     def __init__(self, call_log: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
         self._call_log = call_log
@@ -49,7 +47,7 @@ class TurnLog:
 
     async def begin(self) -> LedgerHead | None:
         """Return the ledger head. On a turn's first request, record the turn's start in the same round trip."""
-        if run := self._turn.run:
+        if run := self._turn.run:  # an exclusive run: a newer one in the conversation replaces it
             return await self.begin_run() or await run.check()
         is_first = self._turn.is_unanswered or (self._turn.is_declared and self._bookmark is None)
         if self._mark is not None and is_first:
@@ -123,7 +121,7 @@ class TurnLog:
                 if entry.bookmark is not None and entry.turn != current_turn:
                     return entry.bookmark
                 target_turn = entry.previous_turn
-        if has_other_turns and not self._rolled_back_by_turn:
+        if has_other_turns and not self._rolled_back_by_turn:  # the turn `after` was never found
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
                 what_to_do="pass the id that the newest stored turn had as `turn`",
@@ -141,7 +139,7 @@ class TurnLog:
                 if isinstance(entry, TurnMark) and entry.turn == self._mark.previous_turn != self._mark.turn:
                     break
                 is_current = isinstance(entry, CallRequested) and entry.turn_id == self._mark.turn
-                if is_current and not entry.tool_depth:
+                if is_current and not entry.tool_depth:  # not nested in a fenced tool
                     call_ids.add(entry.call_id)
         return call_ids
 

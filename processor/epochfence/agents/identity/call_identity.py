@@ -4,10 +4,10 @@ Invocations with the same identity run the tool once and share its result. The f
 
 1. the tool's business key, as in `@fenced(key="order")`
 2. the id of the model's tool call
-3. the call's position in the enclosing step
+3. the call's position in the enclosing step (a block such as `fence.step`), which `site` holds
 
 An identity also lists the ids that the call had under older versions of the tool or of epochfence, so that a retry
-after a deploy still finds it.
+after a deploy still finds it. `tool.was` has the tool's former names.
 """
 
 import sys
@@ -73,11 +73,11 @@ def get_call_fingerprint(arguments: CallArguments) -> str:
 def _identify_by_model_call(
     arguments: CallArguments, site: CallSite, call: ModelCall, matcher: CallMatcher
 ) -> Identity:
-    call_id = site.apply_salt(call.identity()).call_id
+    call_id = site.apply_salt(call.identity()).call_id  # a parent that reruns after its undo gets new nested ids
     legacy_ids = []
     if call.earlier is not None and not site.salt:
         legacy_ids = [identity.call_id for identity in call.earlier()]
-    changed_id = None
+    changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
     if not call.refuse_changes:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
@@ -92,9 +92,9 @@ def _identify_by_model_call(
 def _identify_by_step(
     fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, matcher: CallMatcher
 ) -> Identity:
-    slots = step.get_slots(fence)
+    slots = step.get_slots(fence)  # the step's numbered call ids
     fingerprint = get_call_fingerprint(arguments)
-    if step.deduplicate and arguments.instance is not UNSET:
+    if step.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
         _require_same_instance(arguments, step.owners.setdefault(fingerprint, arguments.instance))
     if fingerprint in step.returned:
         warnings.warn(
@@ -139,7 +139,7 @@ def _identify_by_key(
     if site is not None and call is None:
         with suppress(UsageError):
             slots = site.step.get_slots(fence)
-            slots.keyed_call_count += 1
+            slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
             step = slots.name
     return Key(
         ids[0],
@@ -148,7 +148,7 @@ def _identify_by_key(
         legacy=legacy_ids,
         is_legacy=is_older_than_0_4_0,
         differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
-        refuses_conflicts=call is not None,
+        refuses_conflicts=call is not None,  # a model never gets the outcome of a call with other arguments
     )
 
 
@@ -181,7 +181,7 @@ def _derive_key_ids(
     for name in (arguments.name_in_log, *former_names):
         text = format_key(keys[0], name, secrets)
         texts = [text, *list_former_key_texts(keys[0], name, secrets, _list_defaulted_parameters(arguments, keys[0]))]
-        if call is not None and call.was_unconverted:
+        if call is not None and call.was_unconverted:  # an older release derived the key from the raw arguments
             with suppress(Exception):  # the key's function may need the converted values
                 raw_values = CallbackArguments({**arguments.values, **(call.arguments or {})}, arguments.instance)
                 texts.append(format_key(key_function(raw_values), name, secrets))

@@ -9,6 +9,9 @@ and HTTP status. Since exceptions can echo secrets, what is logged depends on th
 | a client object | everything but credentials and the client's strings | numbers and error codes |
 | a data value | the class | the class and the status |
 
+Values are *packed* as (form, shape): their JSON, and the types of any non-JSON parts. `needs_annotation(shape)` means
+that a custom class is required to restore one. A `Mask` removes secrets.
+
 Older releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
 """
 
@@ -52,12 +55,12 @@ def serialize_error(
     base = next((cls for cls in declared if isinstance(cls, type) and isinstance(error, cls)), type(error))
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
     is_backend_error = _is_backend_error(error)
-    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
+    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):  # the table's last row
         return stored | _serialize_status_only(error)
 
     response = extract_http_response(error)
     mask = Mask(headers=None if response is None else response.headers)
-    if is_withheld(error):
+    if is_withheld(error):  # the call has an unlogged client object
         mask = replace(mask, fragments=collect_secret_fragments(clients), text_policy=_choose_text_policy(error))
     else:
         stored["message"] = format_error_for_model(error)
@@ -119,12 +122,12 @@ def _get_fields(error: BaseException) -> dict[str, Any]:
 
 
 def _serialize_status_only(error: BaseException) -> dict[str, Any]:
-    response = serialize_response(error, None)
+    response = serialize_response(error, mask=None)  # without a mask, the reason, headers and body are omitted
     if response is None:
         return {}
     status = response["status"]
     names = [name for name, value in _get_fields(error).items() if isinstance(value, int) and value == status]
-    return {"response": response, "fields": dict.fromkeys(names, (status, None))}
+    return {"response": response, "fields": dict.fromkeys(names, (status, None))}  # (form, shape)
 
 
 def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
@@ -147,8 +150,8 @@ def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages:
         elif "stripe.StripeObject" in get_mro_names(value):
             if record := _try_pack(value.to_dict(), mask):
                 objects[name] = {"record": record[0]}
-        elif (packed_value := _try_pack(value, None)) and needs_annotation(packed_value[1]):
-            exact = _try_pack(value, mask, name, exact=True)
+        elif (packed_value := _try_pack(value, mask=None)) and needs_annotation(packed_value[1]):
+            exact = _try_pack(value, mask, name, exact=True)  # the shape then names the class
             if exact is not None and not needs_annotation(exact[1]):
                 objects[name] = {"value": exact}
     parts = {"objects": objects, "response": serialize_response(error, mask if logs_messages else None)}

@@ -21,7 +21,7 @@ _JSON_SCALARS = (str, int, float, bool, type(None))
 def compute_type_tag(value: Any) -> str:
     """Return the value's type tag, or "" for plain JSON."""
     classes: set[str] = set()
-    lines = sorted(_describe_types(value, "", classes))
+    lines = sorted(_describe_types(value, path="", classes=classes))
     if not lines:
         return ""
     digest = zlib.crc32("\n".join(lines).encode(errors="replace"))

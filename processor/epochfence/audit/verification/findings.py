@@ -19,9 +19,6 @@ from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
 from epochfence.text.formatting import ellipsize
 
-# ---- field differences -----------------------------------------------------------------------------------------------
-
-
 _MAX_VALUE_CHARS = 200
 _NESTED_FIELDS: dict[type, tuple[str, ...]] = {
     Dispatch: tuple(field.name for field in fields(Dispatch)),
@@ -31,8 +28,6 @@ _NESTED_FIELDS: dict[type, tuple[str, ...]] = {
 
 
 class FieldDifference(NamedTuple):
-    """A field that differs, with both values as text."""
-
     field: str
     logged: str
     computed: str
@@ -67,11 +62,7 @@ def format_field_value(name: str, value: Any) -> str:
         return value.hex() if is_hash else f"{len(value)} bytes"
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
-    text = str(value)
-    return ellipsize(text, _MAX_VALUE_CHARS)
-
-
-# ---- findings ---------------------------------------------------------------------------------------------------
+    return ellipsize(str(value), _MAX_VALUE_CHARS)
 
 
 MAX_FINDINGS = 1_000
@@ -373,8 +364,6 @@ class Proof:
 
 
 class FindingReporter:
-    """Adds findings about one partition to a proof."""
-
     def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
         self._proof = proof
         self._topic_metadata = topic_metadata
@@ -399,7 +388,6 @@ class FindingReporter:
     def report_table(
         self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
     ) -> None:
-        """Report a fault in the epoch table."""
         topic = self._topic_metadata.table_topic
         diff = {} if field is None else describe_difference(field, logged, computed)._asdict()
         self._proof.add(Finding(FindingKind.TABLE, topic, self._partition, None, call_id, detail, **diff))

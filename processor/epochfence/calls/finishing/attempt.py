@@ -4,7 +4,9 @@
 (timed out in the log). A result is sent as a Result event. An error is recorded only in the call's attempt ledger,
 because a Result would fence the call while a retry or the tool's `lookup` could still complete it.
 
-A *refusal* is an error that shows the backend rejected the request. A tool declares one by raising `NoEffect`.
+A *refusal* is an error that shows the backend rejected the request. A tool declares one by raising `NoEffect`. If it
+does not (`AttemptVerdict.REFUSED`), it may have done part of its work. `FailureAction.DROP` stops trying to complete
+the call, which is then undone or escalated. `settle` is how long after its deadline a request may still take effect.
 """
 
 import asyncio
@@ -35,8 +37,6 @@ _SHUTDOWN_REASON = "stopped: its planner was closed"
 
 
 class WaitingCaller(Protocol):
-    """The caller that started an attempt."""
-
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether the caller would still start an attempt after this delay."""
 
@@ -86,7 +86,7 @@ class FinishingAttempt:
         self._request_count: int = max(running.attempt, earlier_requests + 1)
         """Tool executions so far, including repeats after a rate limit, which the ledger does not count."""
         self._is_found_by_lookup = False
-        self._retry_after_ms = 0
+        self._retry_after_ms = 0  # the time at which the backend's `Retry-After` ends, or 0
         self.retry_at_ms = 0
         """When the caller should retry, or 0 if it cannot wait that long."""
         self.error_reason = ""
@@ -97,7 +97,7 @@ class FinishingAttempt:
         async with self._lease:
             try:
                 result, error, action = await self._run_tool(caller)
-            except asyncio.CancelledError:  # the fence is closed
+            except asyncio.CancelledError:  # the agent is shutting down
                 await self._report_error(_SHUTDOWN_REASON)
                 raise
             if self._running.run.cancel_task is not None:
@@ -133,10 +133,7 @@ class FinishingAttempt:
                 return _ToolOutcome(error=error, action=action)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
-        """Check the backend for the effect before reporting a failure.
-
-        Poll repeatedly only if the error is a refusal that is about to trigger the undo.
-        """
+        """Check the backend for the effect: once, or repeatedly if a refusal is about to trigger the undo."""
         tool = self._call.tool
         should_poll = verdict is AttemptVerdict.REFUSED and not self._is_retry
         # NoEffect can be ignored here, because the compensation repeats the lookup.
@@ -146,7 +143,7 @@ class FinishingAttempt:
                 build_lookup_effect(self._running, self._before_state, self._request.labels),
                 deadline_s=asyncio.get_running_loop().time() + (tool.timeout_ms + tool.settle_ms) / 1000,
                 may_appear_later=should_poll and may_appear_later(error, earlier_in_doubt=False),
-                should_continue=lambda: should_poll and not self._running.run.rejects_nested_calls,
+                should_continue=lambda: should_poll and not self._running.run.rejects_nested_calls,  # until an abort
             )
         return None
 
@@ -209,18 +206,18 @@ class FinishingAttempt:
         await self._lease.stop_renewing()
         if self._may_have_prior_effect:
             self.error_reason = f"{ERROR_PREFIX}{type(refusal.__cause__ or refusal).__name__}"
-            await self._record_attempt_end(lands_until_ms=0)
+            await self._record_attempt_end(lands_until_ms=0)  # this attempt cannot take effect later
         else:
             await report_refusal(self._services, self._call, self._running, refusal)
 
     async def _report_error(self, reason: str, *, drop: bool = False) -> None:
-        """Record the error and how long the request may still take effect. `drop` stops forward recovery."""
+        """Record the error and how long the request may still take effect. `drop` ends all retrying."""
         self.error_reason = reason
         await self._lease.stop_renewing()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms, drop=drop)
-        if attempts.outcome not in (None, AttemptOutcome.KEPT):
+        if attempts.outcome not in (None, AttemptOutcome.KEPT):  # retrying has ended, and no result was kept
             # The undo may already have run. This triggers it again, so that it covers this attempt.
             await self._call.send_unknown(reason)
 

@@ -1,11 +1,12 @@
 """Pure rules for what an `in_doubt="finish"` call does after an attempt raises an error.
 
+Such a call is completed (*forward recovery*) by retries, or by `lookup`, which searches the backend for its effect.
 1. If the attempt certainly had no effect (NO_EFFECT), the call fails. After a rate limit, the tool is repeated instead
    if the caller can wait for `Retry-After`.
 2. If the backend rejected a request but the tool did not declare that it had no effect (REFUSED), forward recovery is
    abandoned. The same goes for a permanent error, such as a nested call that can never succeed. The call is then
    undone, found to have no effect, or escalated.
-3. A 404 on a read does not count as a refusal until `settle` has passed, because the read may lag behind the tool's
+3. A 404 on a read does not count as a refusal for the tool's `settle` time, because the read may lag behind the tool's
    write. Meanwhile the tool's `lookup` is polled. An idempotent tool without a lookup is repeated.
 4. A refused retry says nothing about the earlier attempt, so only `lookup` can still help.
 5. After `max_attempts` the caller stops waiting, as it does at `max_timeout`.
@@ -31,8 +32,6 @@ class FailedAttempt(NamedTuple):
 
 
 class FailureAction(Enum):
-    """What the caller does next."""
-
     FAIL = auto()
     """Fail the call as having had no effect."""
     REPEAT = auto()

@@ -3,6 +3,8 @@
 The conversation's ledger lists its calls in order, and a rollback selects a range of those entries. The rollback is
 itself stored as a call, which is opened and immediately cancelled. That call's compensation does the work, so any
 replica can complete it after a crash. `TakenBack` is the resulting report.
+
+With `supersedes`, it also ends the conversation's *exclusive run*: an agent run that fails once something replaces it.
 """
 
 import asyncio
@@ -62,9 +64,9 @@ class RollbackRange:
     conversation: str
     after: str | None
     """The id of the last call to keep. Its reruns and nested calls are kept too."""
-    incarnation: int | None
-    after_entry: int
-    until_entry: int
+    incarnation: int | None  # of the ledger; changes if it expires and is created again
+    after_entry: int  # exclusive; entries are numbered from 1
+    until_entry: int  # inclusive
     asking: tuple[str, ...] = ()
     """The ids of the running calls whose tools requested the rollback and are waiting for it."""
     earlier_entries: tuple[int, ...] = ()
@@ -76,7 +78,6 @@ class RollbackRange:
 
     @classmethod
     def from_arguments(cls, arguments: bytes | None) -> "RollbackRange":
-        """Read the arguments of a rollback's ToolCall."""
         fields = parse_json_object(arguments)
         return cls(
             fields["conversation"],
@@ -212,16 +213,15 @@ class Rollbacks:
         request_numbers = {record.number for record in entries if isinstance(record.entry, CallRequested)}
         after_entry = max(request_numbers - later_numbers, default=0)
         earlier = tuple(sorted(number for number in later_numbers if number < after_entry))
-        return RollbackRange(
+        return RollbackRange(  # no `after` call: the entry numbers alone select
             conversation, None, head.incarnation, after_entry, head.count, tuple(requester_ids), earlier
         )
 
     def _is_call_entry(self, entry: ConversationEntry) -> bool:
-        """Whether the entry records a requested or queued call of this agent."""
         return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
 
     async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
-        """Resolve a range to the calls that it covers. Return None if the conversation has expired."""
+        """Resolve a range to its calls, for the rollback `call_id`. Return None if the conversation has expired."""
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
         if head.incarnation != selection.incarnation:
@@ -232,7 +232,7 @@ class Rollbacks:
         listed = []
         entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
-        for opening in openings.current:
+        for opening in openings.current:  # for each call id, the request that opened its newest call
             requested = opening.entry
             if requested.parent_id in kept_ids or requested.first_run in kept_ids:
                 kept_ids.add(requested.call_id)
@@ -242,7 +242,7 @@ class Rollbacks:
         earlier = [rollback for rollback in _find_rollbacks_with_valid_pointers(entries) if rollback != call_id]
         replaced = [
             to_listed_call(opening, selection.conversation)
-            for opening in openings.replaced
+            for opening in openings.replaced  # expired calls whose id was reused
             if selection.covers(opening.number) and opening.entry.call_id not in kept_ids
         ]
         return RollbackScope(ScopeKind.ROLLBACK, call_id, listed, selection.asking, earlier, replaced)
@@ -262,7 +262,7 @@ class Rollbacks:
         if selection.after_entry:
             return None
         with suppress(LogError):  # the beginning of the log is archived
-            oldest = await self._call_log.connection.decision(head.partition, 1)
+            oldest = await self._call_log.connection.decision(head.partition, 1)  # seq 1
             if first_entry_ms - oldest.decision.input.timestamp_ms < (self._call_log.retention_ms or 0):
                 return None
         return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
@@ -298,7 +298,7 @@ class Rollbacks:
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.expires_by_time else 0
         head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
-        if head is not None:
+        if head is not None:  # None if the log does not support ledgers
             selection = replace(selection, until_entry=head.count)
         call = ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
             event_id="",
@@ -337,7 +337,7 @@ class Rollbacks:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
         existing = await self.find_matching_rollback(selection, supersedes=supersedes)
         call_id = new_rollback_id() if existing is None else existing.call_id
-        self._open_calls.follow(call_id)
+        self._open_calls.follow(call_id)  # so that crash recovery does not time it out
         try:
             rollback = existing or await self.open(selection, call_id, supersedes=supersedes)
             has_older_plan = existing is not None and call_id in self._tasks_by_id

@@ -1,7 +1,7 @@
 """A lease that lets only one process at a time run a call's undo.
 
-Without it, a slow duplicate undo could remove the effect of the next call. An undo may run several times, and each run
-(*stage*) does all its waiting before the final check:
+Without it, a slow duplicate undo could remove the effect of the next call. The tool's request can take effect up to
+`settle` after its deadline, so the undo runs up to three times (*stages*). Each does its waiting before a final check:
 
 1. Wait for the call's resources, a concurrency slot and a thread.
 2. Acquire the lease by appending to the call's `undo_leases` ledger. It lasts while the undo's request can take effect.
@@ -9,7 +9,8 @@ Without it, a slow duplicate undo could remove the effect of the next call. An u
 4. Check that the lease is still held and the call is still open, then start the undo immediately.
 5. Release the lease with another entry.
 
-Raising `NoAnswer` ends the compensation attempt without reporting anything. `PersonNeeded` escalates it.
+Raising `NoAnswer` ends the compensation attempt without reporting anything. `PersonNeeded` escalates it. The
+`recovery.require_*` checks raise NoAnswer if the attempt is obsolete, and `require_due` also during a backoff.
 """
 
 import asyncio
@@ -49,10 +50,7 @@ class _LeaseUnconfirmedError(NoAnswer):
 
 
 class UndoLease:
-    """The lease for the stages of one attempt of the compensation `run`.
-
-    `claim_resources` is called before each stage that runs the undo, if the call has resources.
-    """
+    """Covers one attempt of the compensation `run`. `claim_resources` is called before each stage that undoes."""
 
     def __init__(
         self,
@@ -116,7 +114,7 @@ class UndoLease:
         self._assume_empty_ledger = False
         self._entry_count = 0 if head is None else head.count
         newest = await self._ledger.read_newest_record(head)
-        return call.lease if newest is None else newest.entry
+        return call.lease if newest is None else newest.entry  # the in-memory fallback
 
     async def _run_stage(
         self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
@@ -186,7 +184,7 @@ class UndoLease:
 
     async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
         """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
-        attempt_seq = call.attempt_seq
+        attempt_seq = call.attempt_seq  # the number of the decision that triggered this attempt
         # A hung undo is retried. The timeout doubles after each failure, so a merely slow undo eventually completes.
         timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) * 2 ** min(call.undo_failures, _MAX_TIMEOUT_DOUBLINGS)
         try:
@@ -196,7 +194,7 @@ class UndoLease:
             failure_entry = entry
             if not isinstance(error, NoAnswer):
                 failure_entry = replace(entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
-            if not isinstance(error, NotCompensated | NoAnswer):
+            if not isinstance(error, NotCompensated | NoAnswer):  # these two mean that the undo did nothing
                 started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
                 failure_entry = replace(failure_entry, doubt_until_ms=started_ms + self._lease_ms)
             await retry(partial(self._compare_and_append, call, failure_entry))
@@ -211,7 +209,7 @@ class UndoLease:
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
-                call_id=get_undo_target(self._run.call_id, {}) or self._run.call_id,
+                call_id=get_undo_target(self._run.call_id, labels={}) or self._run.call_id,
                 what_to_do="check the later calls on the same thing",
             )
 
@@ -222,10 +220,10 @@ class UndoLease:
 
     async def _compare_and_append(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
+        # `quiet_ms` is how long after a call's start its requests can still take effect.
         head = await self._ledger.append(entry, expect=self._entry_count, keep_ms=self._tool.quiet_ms)
         if head is None:
-            # The log does not support ledgers, so keep the lease in memory.
-            call.lease = entry
+            call.lease = entry  # the log does not support ledgers, so keep the lease in memory
         elif head.accepted:
             self._entry_count = head.count
         return head is None or head.accepted

@@ -6,8 +6,7 @@ A view is a named consumer with a user-supplied handler. Its position in each pa
    mismatch it rolls back, and the caller resumes from the stored position.
 2. Calls the handler for each decision.
 3. Reads the position back, in case the handler swallowed a SQL error that aborted the transaction, as every error does
-   in PostgreSQL. The batch is then retried with a savepoint around each statement, and later batches use savepoints
-   too.
+   in PostgreSQL. The batch is then retried with a savepoint around each statement. Later batches use them too.
 4. Commits the position and the writes together.
 
 Decisions are numbered consecutively by `seq` within a partition, so a gap raises LogError.
@@ -77,7 +76,6 @@ class SqlView:
         self._handler = handler
         self._filter = decision_filter
         self._use_savepoints = False
-        """Whether each statement of the handler gets a savepoint."""
         self._positions: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
         """Keeps a reload from changing the expected position mid-batch, which would defeat the compare-and-set."""
@@ -93,7 +91,6 @@ class SqlView:
         )
 
     def create_table(self) -> None:
-        """Create the table if it is missing."""
         try:
             self._table.create(self._engine, checkfirst=True)
         except DBAPIError:
@@ -154,7 +151,6 @@ class SqlView:
         unapplied: Sequence[CommittedDecision],
         new_position: _ViewPosition,
     ) -> None:
-        """Move the position, run the handler, and check that nothing was rolled back."""
         transaction = connection.get_transaction()
         if not self._compare_and_set_position(connection, partition, new_position):
             raise _PositionMovedError
@@ -214,7 +210,6 @@ class SqlView:
         return [self._table.c[name] == value for name, value in self._primary_key(partition).items()]
 
     def _require_gapless(self, partition: int, unapplied: Sequence[CommittedDecision]) -> None:
-        """Raise LogError unless these decisions continue the view's position without a missing seq."""
         position = self._positions[partition]
         for expected, committed in enumerate(unapplied, position.seq + 1):
             if committed.decision.seq != expected:

@@ -38,7 +38,7 @@ _MAX_COUNT_DIGITS: Final = 18
 
 def _build_empty_ledger() -> CallRecord:
     """Build a template record by having the reference rules close a new ledger, then resetting it to open."""
-    close_request = build_ledger_request("", "name", CLOSE, None, None, 0, "", 0)
+    close_request = build_ledger_request("", "name", CLOSE, body=None, expect=None, keep_ms=0, source="", now_ms=0)
     record = fold_ledger(None, close_request, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
     assert record is not None
     record.settled_epoch = None

@@ -42,13 +42,13 @@ TopicPartitionKey = tuple[str, int]
 class _PartitionSample(NamedTuple):
     calls: int
     open: int
-    unsettled: int
+    unsettled: int  # calls with a late effect that is not undone yet
     escalated: int
     standing_by_tool: Mapping[str, int]
     oldest_open_since_ms: int | None
-    blocked: bool
+    blocked: bool  # the next record is waiting for its schema
     needs_operator_by_tool: Mapping[str, int]
-    timeout_held_since_s: float | None
+    timeout_held_since_s: float | None  # a Timeout is waiting for results that an open transaction hides
 
 
 class BlockingProducer(NamedTuple):
@@ -70,13 +70,13 @@ class Metrics(Collector):
         # Each series that an alert reads begins at 0, because Prometheus sees no increase in a first sample.
         self._decision_counts = Counter[tuple[str, str]]({(Verdict.FENCE, Reason.COMPENSATION_FAILED): 0})
         self._rejection_counts = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
-        self.stray_offsets = 0
+        self.stray_offsets = 0  # in partitions that were added later, which no processor reads
         self.blocking_producers: list[BlockingProducer] = []
         self.expired_timeout_waits = 0
         self._double_compensations = 0
         self._orphaned_effects = 0
         self._doubt_resolutions = Counter(dict.fromkeys(DoubtResolution, 0))
-        self._fallback_count = 0
+        self._fallback_count = 0  # decisions made by the reference rules instead of the fast path
         self._abort_count = 0
         self._watchdog_timeouts = 0
         self._throttled_s = {"consumer": 0.0, "producer": 0.0}

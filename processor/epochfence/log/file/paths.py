@@ -63,7 +63,6 @@ def default_log_path() -> Path:
 
 
 def is_same_file(path: Path, descriptor: int) -> bool:
-    """Whether the open descriptor still belongs to the file at `path`."""
     try:
         path_stat = path.stat()
     except OSError:

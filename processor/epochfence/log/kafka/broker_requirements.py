@@ -19,10 +19,8 @@ BrokerSettings = Mapping[int, Mapping[str, str]]
 
 
 class BrokerFault(NamedTuple):
-    """An unsuitable broker setting. `message` includes the fix."""
-
     broker: int
-    message: str
+    message: str  # includes the fix
     is_fatal: bool = False
     """Whether groups or transactions do not work at all."""
 

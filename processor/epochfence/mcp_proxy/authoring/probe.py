@@ -98,7 +98,6 @@ class DelayingServer:
             await self._forward(json.loads(line), line)
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """Yield the server's messages, reporting its responses to tool calls."""
         async for line in self._server.lines():
             message = parse_message(line) or {"method": None}
             if "method" not in message and (name := self._tool_by_request_id.pop(str(message.get("id")), None)):
@@ -132,20 +131,20 @@ class McpProbe:
         ignored_tools: Collection[str] = (),
     ) -> None:
         self._config = read_config(path)
-        table = self._config.tools.get(tool)
-        if table is None:
+        tool_config = self._config.tools.get(tool)
+        if tool_config is None:
             raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(self._config.tools) or 'no tool'}")
         self._path = path
         self._tool = tool
         self._arguments = arguments
         self._on_step = on_step
-        self._tool_config = table
+        self._tool_config = tool_config
         self._extra_reads = extra_reads or []
         self._ignored_tools = ignored_tools
         self._recorder = ProbeRecorder(tool, WrongUndoError)
         self._servers: list[DelayingServer] = []
         self._phase_started_s = time.monotonic()
-        self.undo_tool = table.undo or table.undo_new
+        self.undo_tool = tool_config.undo or tool_config.undo_new  # `undo_new` is for a call that created the data
         """None if no undo is configured, in which case the probe tests a guess."""
 
     def _report_step(self, actor: str, action: str) -> None:
@@ -155,8 +154,8 @@ class McpProbe:
     def build_report(self) -> ProbeReport:
         """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
         results = self._recorder.results
-        table = self._trial.config
-        write_tools = (self._tool, table.undo, table.undo_new)  # a write-back is a call of the tool itself
+        config = self._trial.config
+        write_tools = (self._tool, config.undo, config.undo_new)  # an undo may call the tool itself with the old value
         write_count = sum(name in write_tools for server in self._servers for name in server.forwarded_tools)
         results.undos = write_count - results.calls
         return self._recorder.build_report(is_effect_observed=self._trial.is_effect_observed)
@@ -171,8 +170,8 @@ class McpProbe:
         if not self.is_proven:
             return
         configured_undo = {"undo": self._tool_config.undo, "undo_arguments": self._tool_config.undo_arguments}
-        table = self._trial.learned_keys or configured_undo
-        save_proof(self._path, self._config.server, self._tool, self._trial.guess, table)
+        proven_options = self._trial.learned_keys or configured_undo  # learned: the config keys of a guessed undo
+        save_proof(self._path, self._config.server, self._tool, self._trial.guess, proven_options)
 
     # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
@@ -218,7 +217,7 @@ class McpProbe:
 
     async def run_fenced(self) -> bool:
         """Make the late call with a temporary log. Return True if it was escalated. Raises WrongUndoError."""
-        timeout_s = DEADLINE_S + 2 * self._trial.slowest_read_s  # `before` must answer within the timeout too
+        timeout_s = DEADLINE_S + 2 * self._trial.slowest_read_s  # the fence may read the old state first
         overrides = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
         tool = self._trial.config.model_copy(update=overrides)
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
@@ -236,7 +235,7 @@ class McpProbe:
                 raise EpochfenceError(message) from None
             async with connect(settings) as connection:
                 assert isinstance(connection, ListsCalls)
-                is_escalated = bool(await connection.calls(lambda record: not record.closed))
+                is_escalated = bool(await connection.calls(lambda record: not record.closed))  # still unfinished
             fence.stop()
             await fence_task
         with self._recorder.checking(ProbeCheck.UNDO_LATE_EFFECT):
@@ -259,7 +258,7 @@ class McpProbe:
             server.should_hold_next = True
             reads, state = await read_stable_state(session, reads)
             params = {"name": self._tool, "arguments": self._arguments}
-            if session.sender_meta:
+            if session.sender_meta:  # a sessionless client identifies itself in every request
                 params["_meta"] = session.sender_meta
             while server.should_hold_next:  # on a busy machine the short deadline may pass before the call starts
                 await session.handle_client_line(to_line(messages.build_request(_REQUEST_ID, "tools/call", params)))

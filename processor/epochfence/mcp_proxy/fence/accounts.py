@@ -10,8 +10,9 @@ are classified by name:
 3. All others, and the working directory, might matter (`Account.environment`). Clients that differ in them do not
    receive each other's results, repeat each other's calls, or run each other's undos.
 
-A JWT is replaced by the user it names, so refreshing it keeps the account. `account_keys` handles the rotation of
-opaque tokens. Only short scrypt digests are stored, which makes weak passwords hard to brute-force.
+A JWT is replaced by the user it names, so refreshing it keeps the account. `Account.stable_name` omits secrets, so it
+also survives the rotation of opaque tokens (see `account_keys`). Only short scrypt digests are stored, which makes weak
+passwords hard to brute-force.
 """
 
 import hashlib
@@ -25,7 +26,7 @@ from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environmen
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest
 
-_PROCESS_VARIABLE = re.compile(
+_PROCESS_VARIABLE = re.compile(  # class 1
     r"_|PATH|MANPATH|INFOPATH|OLDPWD|SHLVL|SHELL|LANG|LANGUAGE|LC_(ALL|CTYPE)|COLUMNS|LINES|WINDOWID|EDITOR|VISUAL"
     r"|PAGER|PS[1-4]|LS_COLORS|COLORTERM|COLORFGBG|TERM|TERM_PROGRAM(_VERSION)?|I?TERM_SESSION_ID|TMUX_PANE|GPG_TTY"
     r"|SSH_(TTY|CLIENT|CONNECTION|AUTH_SOCK|AGENT_PID)|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID|XDG_SESSION_ID"
@@ -34,7 +35,7 @@ _PROCESS_VARIABLE = re.compile(
     r"|VSCODE_(PID|IPC_HOOK|IPC_HOOK_CLI|GIT_IPC_HANDLE)|CURSOR_TRACE_ID|CLAUDE_CODE_(SSE_PORT|SESSION_ID)"
     r"|XDG_STATE_HOME|EPOCHFENCE_\w+"
 )
-_VOLATILE_VARIABLE = re.compile(
+_VOLATILE_VARIABLE = re.compile(  # excluded from class 2, but may be in class 3
     r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
     r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
     r"|(TERM|TMUX|PYTHON|ZELLIJ|CLAUDECODE)\w*|\w+_(PID|PPID|TTY|TRACE_ID|STARTUP_ID|SESSION_ID|WINDOW_ID)"
@@ -43,7 +44,7 @@ _VOLATILE_VARIABLE = re.compile(
     r"|XAUTHORITY|SESSION_MANAGER|SECURITYSESSIONID"
 )
 """These often differ between terminal windows, so they never identify an account. Stored call ids depend on this."""
-_IDENTIFYING_VARIABLE = re.compile(
+_IDENTIFYING_VARIABLE = re.compile(  # class 2
     r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
     r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
     re.IGNORECASE,
@@ -52,7 +53,7 @@ _SECRET_NAME = re.compile(
     r"(^|[_-])((API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?|AUTH(ORIZATION)?|COOKIE)([_-]|$)", re.IGNORECASE
 )
 _URL_PASSWORD = re.compile(r"(://[^:/@]*):[^/]*@")
-_USER_KEY = "=user"
+_USER_KEY = "=user"  # no variable name contains "="
 _FORMAT_MARKER = {"=format": "5"}
 """Keeps environment digests distinct from those of releases up to 0.4.0, which covered fewer variables."""
 _DIGEST_BYTES = 8
@@ -85,7 +86,7 @@ def _infer_from_variable_names(server_name: str, variables: dict[str, str], user
         environment=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
         stable_name=_hash_values(server_name, _strip_secrets(identifying)),
         full_environment=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
-        legacy_environment=None if is_ambiguous else _hash_with_user(server_name, non_volatile, user),
+        legacy_environment=None if is_ambiguous else _hash_with_user(server_name, non_volatile, user),  # up to 0.4.0
     )
 
 

@@ -11,6 +11,9 @@ receives its result, so only one email is sent.
 Some clients time out without sending a cancellation. A call therefore also counts as a repeat if an identical running
 call lost its connection, or came from the same client at least a second earlier. Identical calls in one model message
 arrive closer together, and both run.
+
+`call.reply` is a future that is done once the client has its reply or has stopped waiting. `runtime_task` runs the call
+through the log, and returns its outcome (`Ended`). A *lookup* searches the backend for the effect.
 """
 
 import asyncio
@@ -37,8 +40,6 @@ _MAX_NOTICES_PER_RESPONSE = 5
 
 
 class FinishingCoordinator:
-    """Tracks one daemon's finishing calls, and replies to their clients."""
-
     def __init__(self, read_body: ReadBody) -> None:
         self.deliveries = DeliveryTracker()
         self.recipients = RecipientTracker(self.deliveries)
@@ -78,8 +79,7 @@ class FinishingCoordinator:
             else:
                 await self.deliveries.read_outcome(original)  # an operator may have rolled it back
                 if original.call_id not in self.deliveries.pending:
-                    # Its outcome was delivered to another call in the meantime.
-                    continue
+                    continue  # its outcome was delivered to another call in the meantime
             if not call.reply.done():
                 status = self._compare_with_original(call, original).original_status
                 self._apply_repeat_action(call, original, original_call, comparison._replace(original_status=status))
@@ -120,9 +120,9 @@ class FinishingCoordinator:
             # The original failed while this retry was waiting for it, so the retry gets the same error.
             self._deliver(repeat, original, repeat.encode_response(refusal.message))
         elif comparison.is_same_account:
-            self.deliveries.mark_received(original)
+            self.deliveries.mark_received(original)  # the repeat runs, so the original needs no notice
         if original_call is not None and repeat.reply.done():
-            original_call.was_reported_pending = True
+            original_call.was_reported_pending = True  # so that even its failure gets a notice
 
     def _reject_once(self, repeat: FinishingCall, original: Delivery, comparison: RepeatedCall) -> None:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
@@ -134,9 +134,9 @@ class FinishingCoordinator:
         elif comparison.is_same_account and original.status is not EffectStatus.RUNNING:
             self._deliver(repeat, original, rejection)
         else:
-            original.refused_for.append(repeat.session.account.environment)
+            original.refused_for.append(repeat.session.account.environment)  # each account is rejected only once
             if original.call_id in self.deliveries.pending:
-                self.deliveries.mark_pending(original)
+                self.deliveries.mark_pending(original)  # to store the changed field
             repeat.send_reply(rejection)
 
     def _deliver(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
@@ -152,7 +152,7 @@ class FinishingCoordinator:
             record_task = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._reply_if_remote_repeat, call, record_task)
         try:
-            await wait_for_first(runtime_task, call.started)
+            await wait_for_first(runtime_task, call.started)  # started: sent to the server
             if not call.started.done():
                 call.send_reply(call.build_reply(runtime_task.result(), self._read_body))
                 return
@@ -174,6 +174,7 @@ class FinishingCoordinator:
 
     def record_abandoned(self, call: FinishingCall) -> None:
         """Record that the client stopped waiting without a result. From now on, an identical call is a repeat."""
+        # A client with an MCP task handle polls the server for the result itself.
         if call.started.done() and call.delivery in self.running and not call.has_task_handle:
             self.deliveries.mark_pending(call.delivery)
 
@@ -186,7 +187,7 @@ class FinishingCoordinator:
             reply = call.build_reply(call_result, self._read_body)
         if isinstance(outcome, Committed):
             delivery.set_outcome(EffectStatus.SUCCEEDED, outcome.payload)
-        elif call.proven_status is not None:
+        elif call.proven_status is not None:  # the server's response is conclusive, whatever the log decides
             delivery.set_outcome(call.proven_status, call.payload)
             reply = call.encode_server_response()
         elif call.runtime_call is not None and call.runtime_call.advice_inputs.lookup_found_nothing:
@@ -198,7 +199,7 @@ class FinishingCoordinator:
             delivery.set_outcome(EffectStatus.UNKNOWN)
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and call_result is not None and call.can_be_undone
         if not is_being_undone:
-            self.deliveries.watch(delivery)
+            self.deliveries.watch(delivery)  # in the background, until its outcome is known
         self._notify_client(call, reply, is_being_undone=is_being_undone)
 
     def _notify_client(self, call: FinishingCall, reply: bytes | str, *, is_being_undone: bool) -> None:
@@ -210,7 +211,7 @@ class FinishingCoordinator:
                 self.deliveries.mark_received(delivery)
             elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self.deliveries.pending:
                 self.record_abandoned(call)
-        elif delivery.status is EffectStatus.UNKNOWN and call.has_ambiguous_error:
+        elif delivery.status is EffectStatus.UNKNOWN and call.has_ambiguous_error:  # and no undo will follow
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
             self.deliveries.mark_pending(delivery)
             call.send_reply(call.encode_server_response())

@@ -63,7 +63,7 @@ def had_no_effect(
         return matches(tool.refused, get_result_text(response.result))
     if never_ran(response, tool_name):
         return True
-    if response.is_lost or matches(tool.doubtful, error, if_slow=True):
+    if response.is_lost or matches(tool.doubtful, error, if_slow=True):  # a regex that times out counts as a match
         return False
     if tool.harmless is None:
         return not is_transport_error(response) and not is_timeout(response, arguments)

@@ -26,8 +26,7 @@ class Handshake(NamedTuple):
 
     environment: dict[str, str]
     directory: str
-    stderr: BinaryIO | None = None
-    """The client's stderr, which receives the server's error output."""
+    stderr: BinaryIO | None = None  # the client's; receives the server's error output
     pid_directory: Path | None = None
     """Holds a PID file per server, so that the next daemon can stop the servers if this one is killed."""
     user: str = ""

@@ -70,7 +70,6 @@ class StoredLogin(NamedTuple):
 
     @property
     def user(self) -> str:
-        """The signed-in user, or an empty string."""
         try:
             return (self.directory / "user").read_text("utf-8")
         except FileNotFoundError:

@@ -22,10 +22,7 @@ _MAX_TIMESTAMP: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyp
 
 
 def require_acls(admin: AdminClient, role: Role, prefix: str, resource_types: Sequence[str] = (TOPIC, GROUP)) -> None:
-    """Raise AccessError if an ACL needed by `doctor` or `repair` is missing.
-
-    The operator's WRITE ACLs are skipped, because only `resolve` needs them.
-    """
+    """Raise AccessError if an ACL is missing, except the operator's WRITE ACLs, which only `resolve` needs."""
     resolve_only = {acl for acl in get_required_acls("operator", prefix) if acl.operation == "WRITE"}
     missing = find_missing_acls(admin, role, prefix, resource_types)
     raise_for_missing_acls(role, [acl for acl in missing if acl not in resolve_only])
@@ -57,7 +54,6 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
 
 
 def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
-    """Report partitions that are leaderless or under-replicated."""
     name = topic.topic or ""
     spec = load_topic_specs().get(name.removeprefix(prefix)) if name.startswith(prefix) else None
     for partition_id, partition in sorted(topic.partitions.items()):
@@ -115,10 +111,7 @@ def _diagnose_missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Di
 
 
 def _check_clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
-    """Report brokers whose newest record has a timestamp in the future.
-
-    A slow clock cannot be detected this way, because the record may simply be old.
-    """
+    """Report brokers whose newest record is dated in the future. A slow clock just looks like an old record."""
     topics = [topic for name in INPUT_TOPICS if (topic := topic_name(prefix, name)) in metadata.topics]
     specs = {
         TopicPartition(topic, partition_id): _MAX_TIMESTAMP

@@ -9,6 +9,9 @@ object `{"call": "c1", "tool": "book", "agent": "travel"}`. Readers ignore unkno
 
 The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names. A `MappedEntry`
 stores one key per field, in field order, and omits optional fields that are unset.
+
+A call that left no effect may be made again under a new id, as its next *run*. An *exclusive run* is unrelated: an
+agent run that fails once a newer one starts. `seq` numbers a partition's decisions. `agent` is a tool name prefix.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,12 +35,11 @@ UNDO_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 CONVERSATION_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 """Extra retention for an idle conversation, so that a rollback can still list its calls."""
 NOTHING_TO_UNDO: Final = 0
-"""Stored instead of a result's `seq` for a call that leaves no effect once it is closed."""
+"""Stored instead of a result's `seq` for a call that leaves no effect once it has ended."""
 
 
 class SerializableEntry(Protocol):
-    def to_fields(self) -> dict[str, Any]:
-        """Return the JSON object to store."""
+    def to_fields(self) -> dict[str, Any]: ...
 
 
 EntryType = TypeVar("EntryType", bound=SerializableEntry)
@@ -45,8 +47,6 @@ EntryType = TypeVar("EntryType", bound=SerializableEntry)
 
 @dataclass(frozen=True, slots=True)
 class Ledger(Generic[EntryType]):
-    """A ledger's name, entry parser and retention settings."""
-
     name: str
     _from_fields: Callable[[Fields], EntryType]
     is_needed_for_undo: bool = False
@@ -108,9 +108,8 @@ class CallRequested(RequestMetadata):
     tool: str
     agent: str
     parent_id: str | None = None
-    step: str | None = None
-    first_run: str | None = None
-    """The call_id of the call's first run, if this is a later run."""
+    step: str | None = None  # the name of the enclosing step (one model message, or a `fence.step` block)
+    first_run: str | None = None  # the call_id of the first run, if this is a later one
     metadata: Fields = field(default_factory=dict)
     """Extra fields from a framework adapter or the MCP proxy."""
     request_digest: str | None = None
@@ -118,7 +117,6 @@ class CallRequested(RequestMetadata):
 
     @property
     def first_id(self) -> str:
-        """The call_id of the call's first run."""
         return self.first_run or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
@@ -417,7 +415,7 @@ class UndoLeaseEntry(MappedEntry):
 
     key: Annotated[str, JsonKey(keep_empty=True)] = ""
     """The compensation's idempotency key. A late result changes it, which resets `completed_stage`."""
-    completed_stage: Annotated[int, JsonKey("done", keep_empty=True)] = 0
+    completed_stage: Annotated[int, JsonKey("done", keep_empty=True)] = 0  # an undo runs up to 3 times
     doubt_until_ms: Annotated[int, JsonKey(keep_empty=True)] = 0
     """A failed attempt may still take effect until this time."""
     lease_until_ms: Annotated[int, JsonKey("runs_until_ms")] = 0

@@ -43,8 +43,6 @@ class ModelCallRef(NamedTuple):
 
 
 class RequestMetadata:
-    """Mixin that gives typed access to `self.metadata`."""
-
     __slots__ = ()
     metadata: Fields
 
