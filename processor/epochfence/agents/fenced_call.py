@@ -99,6 +99,7 @@ class FencedCall:
             arguments,
             runtime_tool.name,
             instance=instance,
+            # Unless this is true, a method's `self` becomes part of the call's identity.
             is_only_instance=self.is_direct or instance is registered_instance or tool.key is not None,
             model_arguments=None if direct_call is None else direct_call.arguments,
         )
@@ -134,7 +135,6 @@ class FencedCall:
             return await self._bridge.run(partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name)
 
     def run_blocking(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """Blocking version of `run`."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(awaitable := resources):
             with self._convert_option_errors("its resource="):
@@ -167,7 +167,7 @@ class FencedCall:
                 raise
             self.has_ended = True
             reason = self.results.record_option_failure(option, error)
-            self.results.not_done = build_no_effect_error(self.tool.name, None, reason)
+            self.results.not_done = build_no_effect_error(self.tool.name, outcome=None, message=reason)
             raise self.results.not_done from error
 
     def _build_request(self, body: Callable[[RunningCall], Any], resources: Any) -> Request:
@@ -190,7 +190,7 @@ class FencedCall:
         run_attempt = partial(self._run_attempt, body)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.needs_thread = needs_thread(body) or (tool.before is not None and needs_thread(tool.before))
-        request.target = arguments.fingerprint.encode()
+        request.target = arguments.fingerprint.encode()  # it waits for aborted calls with the same target
         request.resources = {format_key(name, "resource", arguments.hidden_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._read_before
@@ -198,7 +198,8 @@ class FencedCall:
             request.outer = site.parent_run if site.parent_fence is self._fence else None
             if request.outer is not site.parent_run:
                 tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
-            request.note = site.register_request(tool.name, is_direct=self.is_direct)
+            request.note = site.register_request(tool.name, is_direct=self.is_direct)  # ledger metadata
+            # An exclusive agent run, if this fence started it, may open calls only until a newer run supersedes it.
             if (run := site.exclusive_run) and run.has_begun_in(self._bridge.runtime.log):
                 request.exclusive_run = run
                 if run.conversation == self._conversation:
@@ -209,7 +210,7 @@ class FencedCall:
 
     @property
     def _outlives_caller(self) -> bool:
-        """Whether to finish the call rather than abort it when the framework stops waiting.
+        """Whether a call with `in_doubt="finish"` continues when the framework stops waiting.
 
         That requires a conversation or a key, through which the result can still reach the model.
         """
@@ -282,23 +283,23 @@ class FencedCall:
             self._waiter.unwatch_step()
 
     def _build_not_started_error(self, error: Exception, cause: BaseException) -> NotDone:
-        if cause is not error:
+        if cause is not error:  # only for _BeforeFailedError
             reason = self.results.record_option_failure("its before=", cause)
         elif isinstance(error, CallRefusedError | TooLargeError):
             subject = "the old state is" if isinstance(error, EntryTooLargeError) else "its arguments are"
             reason = f"{subject} too large"
         else:
             reason = str(error)
+        # TakenBackInPartError: an earlier call with this key is being rolled back, and may never free the key.
         if isinstance(error, BusyError) and not isinstance(error, TakenBackInPartError):
             return build_busy_error(self.tool.name, reason)
-        return build_no_effect_error(self.tool.name, None, reason)
+        return build_no_effect_error(self.tool.name, outcome=None, message=reason)
 
     async def roll_back(self) -> NotDone | None:
         """End a call whose result cannot be delivered. Return the error for the model, or None if it had no effect."""
         return await self._bridge.run(self._roll_back, self.tool.name)
 
     def roll_back_blocking(self) -> NotDone | None:
-        """Blocking version of `roll_back`."""
         return self._bridge.run_blocking(self._roll_back, self.tool.name)
 
     async def _roll_back(self) -> NotDone | None:

@@ -145,16 +145,15 @@ class McpToolRequest:
         return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
     def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
-        """Describe the request for `Fence.around`."""
         return ModelCall(
             lambda: self.identity,
             self._name,
-            self.identity.step,
+            self.identity.step,  # the key or the generated id serves as the tool_call_id
             arguments or {},
             tool=self._fence.tool_of(self._name),
-            asks=(InputRequiredResult,),
+            asks=(InputRequiredResult,),  # this result requests client input, before any effect
             undo_if_cancelled=not self.has_idempotency_key,
-            refuse_changes=True,
+            refuse_changes=True,  # reusing the key with other arguments is an error
             rebuild=_rebuild_result,
             conversation=lambda: self.conversation,
         )
@@ -196,11 +195,13 @@ class McpToolRequest:
         bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MAX_BOOKMARKS))
         try:
             bookmark = bookmarks.get(self.conversation)
+            # The client's history is not visible here, so assume that it has every call's result.
             missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
         # Do not lose the tool's result over this. The next result will carry the notices.
         except EpochfenceError:
             return []
         bookmarks[self.conversation] = missed.bookmark
+        # Skip updates meant only for histories that mention the call. `for_a_tool` is the unredacted text.
         texts = [update.for_a_tool for update in missed.news if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in texts]
 

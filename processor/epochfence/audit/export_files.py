@@ -229,8 +229,6 @@ class _ValueSchema(NamedTuple):
 
 
 class RecordEncoder:
-    """Encodes the records of one topic."""
-
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._is_input = topic in EVENT_SCHEMAS
         self._schemas = [

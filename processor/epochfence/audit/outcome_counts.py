@@ -26,6 +26,7 @@ from epochfence.stories.states import State
 _BATCH_SIZE = 2_000
 _MAX_UNHASHED_ID_CHARS = 60
 """Up to this length, the id of a call's undo is simply UNDO_PREFIX + call_id, so it need not be stored."""
+# `unchecked` and `finished` back the `unanswered` and `finished` conditions of `OutcomeFilter`.
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
 # Tables: `done` has a compact row per plain success (most calls), `running` the calls in flight, `others` all remaining
 # calls with their pickled view, and `matches` the results of a text search.
@@ -112,17 +113,17 @@ class CallIndex:
 
     def add(self, decision: Decision) -> None:
         """Apply the next decision. A call is indexed only if its state changes within the range."""
-        if decision.status is None:
+        if decision.status is None:  # not about a known call
             return
         if decision.committed_outcome is Outcome.SUCCESS:
             if decision.verdict is not Verdict.COMMIT:
                 return
             # Fast path for a plain success.
-            if parse_finished_by(decision) is None:
+            if parse_finished_by(decision) is None:  # it was never in doubt
                 self._add_success(decision)
                 return
         key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
-        if decision.incarnation is None and decision.call_seq == 1:
+        if decision.incarnation is None and decision.call_seq == 1:  # cancelled before it opened
             self._rekey_previous(key, -1 - decision.seq)
         view = self._load_view(key, decision) or CallView(decision.call_id)
         view.take(decision)
@@ -153,7 +154,7 @@ class CallIndex:
 
     def _load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
         """Return the existing view of the decision's call, if any, and remove it from `_running`."""
-        if decision.call_seq == 1:
+        if decision.call_seq == 1:  # the call's first decision
             return None
         view = self._running.pop(decision.call_id, None) or self._pending_views.get(key)
         if view is not None:
@@ -226,10 +227,7 @@ class CallIndex:
     # ---- search ------------------------------------------------------------------------------------------------------
 
     def add_matches(self, matches: Iterable[tuple[str, int, bool]]) -> tuple[int, int]:
-        """Store text search matches, given as (call_id, timestamp_ms, is_whole_word).
-
-        Returns the number of matching calls, and how many of them have a whole-word match.
-        """
+        """Store (call_id, timestamp_ms, is_whole_word) matches. Return how many calls match: (at all, whole word)."""
         statement = (
             "INSERT INTO matches VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
             "SET at_ms = min(at_ms, excluded.at_ms), is_whole_word = is_whole_word OR excluded.is_whole_word"

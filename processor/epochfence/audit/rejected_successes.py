@@ -126,7 +126,7 @@ def _group_by_incarnation(decisions: Iterable[Decision]) -> dict[int, _Incarnati
 
 def _classify_effect(success: RejectedSuccess, incarnations: dict[int, _IncarnationHistory] | None) -> RejectedSuccess:
     """Return `success` with its state set. A Result with an unknown incarnation is attributed to the newest one."""
-    if incarnations is None:
+    if incarnations is None:  # its partition is unavailable
         return success
     if not incarnations:
         return success._replace(state=EffectState.NO_CALL)
@@ -206,7 +206,7 @@ def _read_call_decisions(log: Archive, successes: Sequence[RejectedSuccess]) -> 
             decisions_by_call |= {call_id: [] for call_id in pending_ids}
             for decision in read_decisions_by_key(log, partition, set(map(str.encode, pending_ids)), since_ms):
                 decisions_by_call.setdefault(decision.call_id, []).append(decision)
-                if decision.call_seq == 1:
+                if decision.call_seq == 1:  # the call's first decision
                     pending_ids.discard(decision.call_id)
             if not pending_ids:
                 break

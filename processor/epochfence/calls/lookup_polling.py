@@ -47,7 +47,7 @@ async def poll_lookup(
                         return result
                 except NoEffect:
                     raise
-                except NoAnswer:
+                except NoAnswer:  # the lookup is no longer wanted
                     return None
                 except Exception as error:  # noqa: BLE001 - the user's function
                     location = locate_error(error)

@@ -41,8 +41,9 @@ async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect
     """
     if parse_no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
+    # `lineage` names the list of nested calls, which a resumed run inherits from the run that asked for input.
     parent = RollbackParent(run.ref, str(run.lineage), is_resumed=run.lineage.call_id != run.call_id)
-    # An earlier run, or an earlier attempt in another process, may also have made nested calls.
+    # An earlier run may also have made nested calls, and so may another process if the tool has `in_doubt="finish"`.
     may_have_untracked_calls = parent.is_resumed or run.tool.finishes
     if not run.nested_call_ids and not may_have_untracked_calls:
         return
@@ -64,7 +65,7 @@ def pause_deadlines(parent: Run) -> Iterator[None]:
     finally:
         pause_task.cancel()
     for run in open_runs:
-        if run.is_aborted and run.cancel_task is None:
+        if run.is_aborted and run.cancel_task is None:  # not cancelled by its caller
             log.warning(
                 "a call was given up while it waited for the undo of an inner call",
                 call_id=run.call_id,

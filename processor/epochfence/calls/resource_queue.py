@@ -67,7 +67,6 @@ def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | 
 
 
 def is_foreign_ticket(committed: CommittedDecision, waiter_id: str) -> bool:
-    """Return whether the decision issues a ticket to a process other than `waiter_id`."""
     _, entry = _parse_queue_entry(committed)
     return isinstance(entry, QueueJoined) and entry.process_id != waiter_id
 
@@ -83,17 +82,13 @@ class Ticket:
         self._ledger = call_log.ledger(replica_coordination.queue_ledger(resource))
         self._number: int | None = None
         self._had_turn = False
-        self.has_waited = False
-        """Whether another ticket was in front."""
+        self.has_waited = False  # behind another ticket
 
     async def wait(self, call_id: str, wait_until_free: Callable[[], Awaitable[object]], deadline_s: float) -> None:
-        """Join the queue and wait for this ticket's turn or the deadline.
-
-        `wait_until_free` must block until no call holds the resource.
-        """
+        """Join the queue and wait for a turn or the deadline. `wait_until_free` blocks while the resource is held."""
         with watch_queue(self._call_log, self._resource) as watch:
             head = await self._ledger.append(QueueJoined(call_id, self._waiter_id))
-            if head is None or not head.accepted:
+            if head is None or not head.accepted:  # None: this log does not support ledgers
                 return
             self._number = head.count
             ahead = await self._read_tickets_ahead(head)

@@ -30,7 +30,7 @@ _MAX_ROWS = 20
 _TOOL_WIDTH = 16
 _SPARKLINE_LABELS_WIDTH = 30
 _SPARKLINE_BARS = " ▁▂▃▄▅▆▇█"
-_CALL_COLUMNS = (Column("call", CellKind.TEXT), Column("tool", CellKind.TEXT), Column("p"))
+_CALL_COLUMNS = (Column("call", CellKind.TEXT), Column("tool", CellKind.TEXT), Column("p"))  # p: partition
 
 ReportPart = Table | Text | str
 
@@ -50,7 +50,7 @@ def render_report(
         return
     yield from ("", _build_outcome_table(report.outcomes), "")
     yield from _render_cause_groups(report.groups, source_options)
-    for warning in sections.not_final[:_MAX_TOOL_WARNINGS]:
+    for warning in sections.not_final[:_MAX_TOOL_WARNINGS]:  # tools that succeeded after their final undo
         yield from (*wrap(warning, get_output_width()), "")
     yield "In the protocol's words. A call may be in several of these counts:"
     yield from (_build_statistics_table(sections.figures), "")
@@ -75,7 +75,7 @@ def _render_unresolved_effects(sections: ReportSections) -> Iterator[ReportPart]
     for advice in sections.advice:
         yield from wrap(f"{advice.when}:", get_output_width())
         yield no_wrap(f"  {advice.command}")
-    yield from wrap(sections.flagged, get_output_width())
+    yield from wrap(sections.flagged, get_output_width())  # advice for calls that no command can undo
     yield ""
 
 
@@ -103,7 +103,7 @@ def _render_cause_groups(groups: Sequence[Group], source_options: str) -> Iterat
         for line in map(Text, wrap(description, get_output_width(), subsequent_indent="    ")):
             line.highlight_regex(f"^{group.state}", STATE_STYLES[group.state])
             yield line
-        if group.state.is_open:
+        if group.state.is_open:  # a program or an operator still has to act
             yield no_wrap(f"  {format_command('audit timeline', group.example, source_options)}")
     if len(groups) > _MAX_ROWS:
         yield f"and {len(groups) - _MAX_ROWS:,} smaller groups (--json has all)"

@@ -32,22 +32,21 @@ def render_timeline(timeline: Timeline) -> Iterator[Text]:
         yield Text(summary.sentence, "bold")
         yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
         yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
-    latest = timeline.standing
+    latest = timeline.standing  # the newest decision that has a status
     status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
-    unsettled = ", unsettled" if latest is not None and latest.unsettled else ""
+    unsettled = ", unsettled" if latest is not None and latest.unsettled else ""  # a late effect awaits its undo
     # Users copy the id, so never truncate it.
     call_label = f"call {printable(timeline.call_id)}"
     details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
     fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
-    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
+    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):  # what is missing
         yield Text(f"in part: {limitation}")
     for row in build_moment_rows(timeline):
         yield from _render_event(row)
 
 
 def _render_event(row: MomentRow) -> Iterator[Text]:
-    """Yield the lines for an event, its verdict, any dispatch, and the resulting status."""
     event = row.moment
     decision = row.moment.decision
     yield Text("")

@@ -37,8 +37,6 @@ class ReaderLeftError(EpochfenceError):
 
 
 class WriteErrorPolicy(Enum):
-    """What a subcommand does when its output cannot be written."""
-
     ABORT = auto()
     REPORT_AT_EXIT = auto()
     """Keep working without output, then exit with the error."""
@@ -153,10 +151,7 @@ def _get_raw_stdout() -> _RawOutput | None:
 
 
 def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
-    """Iterate over input lines as they arrive. See `LineInput` for the errors.
-
-    While `is_busy()` is true, the iterator yields None instead of blocking.
-    """
+    """Yield lines as they arrive, or None instead of blocking while `is_busy()`. See `LineInput` for the errors."""
     try:
         descriptor = 0 if sys.stdin is None else sys.stdin.fileno()
     except (AttributeError, OSError):

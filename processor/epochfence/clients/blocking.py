@@ -65,7 +65,7 @@ class BlockingConnection:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: Connection) -> None:
         self.connection = connection
-        self.home = OwnerLoop(loop)
+        self.home = OwnerLoop(loop)  # `home.is_current_process` is False in a forked child
         self._loop = loop
 
     def wait_for(self, work: Coroutine[Any, Any, Value]) -> Value:

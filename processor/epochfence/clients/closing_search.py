@@ -30,7 +30,7 @@ async def find_last_transition(connection: Connection, later: CommittedDecision)
     # A clean-up (the undo of a late effect) started another epoch after the commit, and only a search can find it. On a
     # busy log the search times out every time, so its errors are not worth a retry.
     with suppress(EpochfenceError):
-        earlier = await as_log_reader(connection).decisions_before(later, lambda _: False)
+        earlier = await as_log_reader(connection).decisions_before(later, lambda _: False)  # never stop early
         for committed in reversed(earlier):
             if committed.decision.dispatch is not None or ends_call(committed.decision):
                 return committed.decision

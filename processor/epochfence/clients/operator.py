@@ -117,7 +117,7 @@ class Operator:
         - `tool`: filter by tool name. If nothing matches exactly, prefixed names such as `shop/TOOL` match too.
         - `since_ms`, `until_ms`: filter by when the last epoch started or the late success arrived, in broker time.
 
-        Includes calls with `has_flagged_effect`, which cannot be compensated again.
+        Includes calls with `has_flagged_effect`, which cannot be undone because rules version 1 dropped the arguments.
         """
         has_exact_name = False
 
@@ -141,7 +141,7 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             fence_response = await self._send_fence(watch, state_response.decision)
-            await self._require_unsettled(fence_response)
+            await self._raise_if_closed(fence_response)
             yield fence_response
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
@@ -177,7 +177,7 @@ class Operator:
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
                 fence_response = await self._send_fence(tracker, state_response.decision)
-                await self._require_unsettled(fence_response)
+                await self._raise_if_closed(fence_response)
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
                     return Resolved(call_id, tracker.newest)
@@ -217,9 +217,9 @@ class Operator:
     async def _close(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Close a call with an OK. The first OK per compensation key determines the recorded resolution.
+        """Close a call with an OK. The first OK per compensation key (an undo's idempotency key) is what counts.
 
-        1. Send the OK under the live token. It closes the call if the live epoch is newer than the latest late effect.
+        1. Send the OK in the live epoch. It closes the call if that epoch is newer than the latest late effect.
         2. Otherwise start a new epoch, with a reason code that makes compensators ignore it, and repeat step 1.
 
         Step 2 runs only when required, so it always creates a new compensation key, and racing operators end up in the
@@ -242,7 +242,7 @@ class Operator:
                 else:
                     response = await self._send_ok(tracker, state, reason, execution_id)
                 if tracker.terminal is None:
-                    await self._require_unsettled(response)
+                    await self._raise_if_closed(response)
                 yield response
                 if tracker.terminal is not None:
                     if tracker.terminal is not response:
@@ -259,8 +259,7 @@ class Operator:
         transition = await find_last_transition(self._connection, state_response)
         return transition is not None and opens_operator_epoch(transition)
 
-    async def _require_unsettled(self, response: CommittedDecision) -> None:
-        """Raise NothingToResolveError if the response shows that the call is already closed."""
+    async def _raise_if_closed(self, response: CommittedDecision) -> None:
         if response.decision.reason is Reason.ALREADY_COMMITTED:
             raise _build_nothing_to_resolve_error(response.decision, await self._describe_closing(response))
 
@@ -275,7 +274,7 @@ class Operator:
         return ""
 
     def _format_reason(self, reason_code: str, note: str) -> str:
-        """Combine the reason code and the signed note for `new_id`. Raises UsageError if the note is too long."""
+        """Combine the reason code and the signed note, which travel in the event id. Raises UsageError if too long."""
         detail = format_operator_note(self._name, note)
         if len(detail) > MAX_DETAIL_CHARS:
             raise UsageError(f"the note is too long: with your name it may have {MAX_DETAIL_CHARS} characters")
@@ -284,8 +283,7 @@ class Operator:
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """Query the call's state. Raises NoSuchCallError or NothingToResolveError.
 
-        A call that might have a reported effect is accepted, because only the response to a fence reveals whether it
-        does.
+        A call that might have a reported effect is accepted, because only the response to a fence reveals that.
         """
         event = build_state_query(call_id, self._name, self._connection.now_ms())
         state_response = await submit_event(self._connection, watch, event, self._decision_timeout_ms)
@@ -334,7 +332,7 @@ class _ChangeTrackingWatch(Watch):
 
     async def next(self) -> CommittedDecision:
         committed = await self._watch.next()
-        if state_after(committed.decision) is not None:
+        if state_after(committed.decision) is not None:  # None: the decision changed nothing
             self.newest = committed
             if ends_call(committed.decision) or committed.decision.orphaned_effect:
                 self.terminal = committed

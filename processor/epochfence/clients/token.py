@@ -148,7 +148,6 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
 
 
 def _extract_fence_headers(items: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the fencing headers by canonical name. Raises TokenMalformedError if one is repeated."""
     # The input is pairs, not a mapping, because web frameworks expose a repeated header only through `items()`.
     canonical_names = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
     values: dict[str, str] = {}
@@ -185,7 +184,6 @@ def _validate_text(label: str, text: str, max_bytes: int) -> None:
 
 
 def _encode_structured_string(text: str) -> str:
-    """Encode printable ASCII as an RFC 8941 String, and anything else as an RFC 9651 Display String."""
     if text.isascii() and text.isprintable():
         return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
     unescaped = {byte for byte in range(0x20, 0x7F) if byte not in b'%"'}

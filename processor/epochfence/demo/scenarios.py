@@ -29,15 +29,13 @@ StepCallback = Callable[[ScenarioStep], None]
 
 @dataclass(frozen=True)
 class FencedScenarioResult:
-    """The final seat state of both calls."""
-
     on_time: SeatSnapshot
     late: SeatSnapshot
 
 
 def run_naive_scenario(settings: Settings, bootstrap: str, on_step: StepCallback) -> SeatSnapshot:
     """Run the late call without epochs or a processor, so that the last message wins."""
-    context = _create_context(settings, bootstrap, on_step, lambda: None)
+    context = _create_context(settings, bootstrap, on_step, check_health=lambda: None)
     planner = naive.NaivePlanner(context)
     responders = naive.NaiveTool(context), naive.NaiveCompensator(context), naive.NaiveApplication(context)
     with _run_participants(planner, *responders):

@@ -98,7 +98,6 @@ class Merge:
         return any(queue.records for queue in self._queues)
 
     def has_available_records(self) -> bool:
-        """Whether any buffered record is not on hold."""
         return any(queue.count_available() for queue in self._queues)
 
     def get_records(self, input_index: int) -> list[InputRecord]:

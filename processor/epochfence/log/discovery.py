@@ -39,12 +39,10 @@ def find_cluster(settings: Settings) -> str:
 def find_log(settings: Settings) -> str:
     """Return the log's address: `file:<path>` or a cluster's bootstrap servers.
 
-    Uses the configured log, else the running local broker, else a file in the user's data directory (with a warning).
-    An existing default file wins over a local broker without the topics, since another program, such as the demo, may
-    have started that broker.
+    Using the default file, in the user's data directory, logs a warning. If that file exists, it wins over a local
+    broker without the topics, since another program, such as the demo, may have started that broker.
 
-    Raises UsageError if the file path is unusable, or if the settings lack the SASL user that the local broker
-    requires.
+    Raises UsageError if the file path is unusable, or the settings lack the SASL user that the local broker requires.
     """
     if settings.log is not None:
         return to_file_address(resolve_log_path(settings.log))
@@ -84,7 +82,7 @@ def _warn_about_default_log(reason: str, address: str) -> None:
 
 
 def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:
-    if broker.clients is not None and "sasl.username" not in settings.kafka:
+    if broker.clients is not None and "sasl.username" not in settings.kafka:  # `clients` is set only with SASL
         raise UsageError(
             f"the local broker needs a user. {broker.clients} has the settings of one for each role: give one with "
             "--config, or name it in EPOCHFENCE_CONFIG"

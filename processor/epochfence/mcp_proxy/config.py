@@ -59,7 +59,6 @@ def _validate_path(text: str) -> str:
 
 
 def _normalize_resources(value: object) -> object:
-    """Normalize the `resource` setting to a list of strings, or a dict of such lists."""
     if isinstance(value, dict):
         return {kind: _to_string_list(names) for kind, names in value.items()}
     return _to_string_list(value)
@@ -74,7 +73,6 @@ def _to_string_list(value: object) -> list[str]:
 
 
 def _validate_template(template: Any) -> Any:
-    """Validate the paths and `$match` patterns in a template."""
     for path in iter_paths(template):
         try:
             parse_path(path)
@@ -261,7 +259,6 @@ class ServerConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _validate_command_or_url(self) -> "ServerConfig":
-        """Require exactly one of `command` and `url`, and reject keys that apply only to the other."""
         if (self.command is None) == (self.url is None):
             raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
         if self.headers and self.url is None:

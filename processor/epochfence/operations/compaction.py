@@ -65,6 +65,7 @@ def compact(path: Path, prefix: str | None = None, progress: Callable[[str], Non
             has_more = True
             while has_more:
                 with log.transaction():
+                    # `pack` compresses one batch, and returns False if too few records are left.
                     has_more = all(log.pack(partition, parse_ends) for _ in range(_PACKS_PER_TRANSACTION))
         progress("writing the file again")
         log.vacuum()
@@ -76,4 +77,4 @@ def _compact_table(log: LogFile, partition: int, decoder: OutputDecoder) -> None
     while rows := list(log.read_table(partition, start, _ROWS_PER_TRANSACTION)):
         with log.transaction():
             log.deduplicate_table(partition, [parse_table_row(key, value, decoder) for _, _, key, value in rows])
-        start = rows[-1][0] + 1
+        start = rows[-1][0] + 1  # after the last row's offset

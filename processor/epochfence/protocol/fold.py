@@ -8,7 +8,8 @@ generated from `ROWS`.
 - An epoch's *kind* says who may respond: the tool (CALL) or the compensator (COMPENSATION). CALL never follows
   COMPENSATION.
 - At most one epoch commits. Epochs started after the commit are *clean-ups*, which *settle* instead.
-- An *orphan* is a rejected Result that may have had an effect.
+- An *orphan* is a rejected Result that may have had an effect. The record is `unsettled` while its undo is due.
+- A *dispatch* orders a client to run the tool or its undo. The *incarnation* tells reuses of a call_id apart.
 
 Example: a booking opens (row 1), times out (17), and its undo finds nothing and commits (25). Then the booking succeeds
 late. That Result is stale (11) and an orphan, so with `orphans = COMPENSATE` a clean-up undoes it and settles (26).
@@ -54,10 +55,7 @@ RowAction = Callable[[CallRecord, Event, Input, int], Ruling]
 
 
 class OrphanHandling(Enum):
-    """What a row does with an orphan: nothing, flag the decision only, or run `_handle_orphan`.
-
-    The values appear in the generated documentation.
-    """
+    """What a row does with an orphan: nothing, flag the decision, or `_handle_orphan`. The docs show the values."""
 
     IGNORE = ""
     FLAG = "*flag*"
@@ -317,7 +315,7 @@ def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> T
 def _match_timeout_row(record: CallRecord, event: Timeout) -> TransitionRow:
     if record.status is Status.CANCELLED:
         return R12_ALREADY_CANCELLED
-    if event.cause is Cause.OPERATOR and record.may_stand:
+    if event.cause is Cause.OPERATOR and record.may_stand:  # an unwanted effect may still exist
         return R13_OPERATOR_RETRY
     if record.status is Status.COMMITTED and record.live_epoch_is_done:
         return R14_ALREADY_COMMITTED

@@ -2,6 +2,9 @@
 
 `Partition` runs them after every event. A violation means a bug in the state machine, and stops the partition before
 the decision is written. Each `find_*` function returns a description of the first violated invariant, or None.
+
+A call advances through numbered *epochs*. Each starts with a *dispatch*: an order to run the tool or its compensation.
+`call_seq` counts a call's decisions from 1, and is 0 for a decision without a call. A ledger is an append-only list.
 """
 
 from epochfence.protocol.decisions import Decision
@@ -15,12 +18,10 @@ class InvariantError(Exception):
 
 
 def check_step(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> None:
-    """Raise InvariantError if a call's transition or its decision violates the protocol."""
     _raise_if_violated(_find_step_violation(before, after, decision), decision)
 
 
 def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
-    """Raise InvariantError if a ledger's transition or its decision violates the protocol."""
     _raise_if_violated(_find_ledger_step_violation(before, step), step.decision)
 
 

@@ -27,11 +27,9 @@ NO_RECORD = 0
 
 
 class FoldResult(NamedTuple):
-    """The outcome of applying one event to a record."""
-
     next_record_id: int
     dispatch: Dispatch | None
-    commits_result: bool
+    commits_result: bool  # as opposed to a compensation, whose outcome is OK
     row: int
     """The matching row of the transition table, or NO_ROW if validation rejected the event first."""
     violation: str | None
@@ -103,9 +101,11 @@ class InterningFold:
 
 def decide_and_commit(partition: Partition, event: Event) -> Decision:
     # Each event has offset 0, so an opened call has incarnation 0, and every other incarnation is wrong.
-    position = Input("epochfence." + TOPIC_BY_EVENT_CLASS[type(event)], 0, 0, 0, event.event_id)
-    decision = partition.decide(event, event.call_id.encode(), event.call_id, True, position)
-    partition.end_transaction(None)
+    topic = "epochfence." + TOPIC_BY_EVENT_CLASS[type(event)]
+    position = Input(topic, partition=0, offset=0, timestamp_ms=0, event_id=event.event_id)
+    key = event.call_id.encode()
+    decision = partition.decide(event, key, event.call_id, is_correct_partition=True, origin=position)
+    partition.end_transaction(now_ms=None)
     partition.commit()
     return decision
 

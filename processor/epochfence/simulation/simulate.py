@@ -26,8 +26,6 @@ MAX_REPORTED_FAILURES = 5
 
 @dataclass(frozen=True, slots=True)
 class TraceResult:
-    """The decisions, baseline states and property violations of one trace."""
-
     trace: NamedTrace
     decisions: tuple[Decision, ...]
     naive: tuple[NaiveWrite, ...]

@@ -2,7 +2,7 @@
 
 Times here are those of the decisions, because deadlines and backoffs start when an event is decided. `CallView` uses
 event times, which can be much earlier. A dispatch is a decision's instruction to run the tool or its undo. Each one
-starts an epoch, and a call has a limited number of epochs.
+starts an epoch, and a call has a limited number of epochs. It is `unsettled` while a late effect awaits its undo.
 """
 
 from dataclasses import dataclass
@@ -63,7 +63,7 @@ class CallProgress:
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
         self.is_finishing |= parse_finished_by(decision) is not None
-        is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
+        is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1  # epoch 1 is the tool's first dispatch
         self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
         self.needs_epoch |= is_out_of_epochs(decision)
 
@@ -96,5 +96,5 @@ def is_cancellation(decision: Decision) -> bool:
         return False
     if decision.cause is Cause.OPERATOR:
         code = parse_event_reason(decision.input.event_id).code
-        return code not in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)
+        return code not in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)  # these resume or close the call
     return decision.cause is Cause.CANCELLED

@@ -66,10 +66,8 @@ class TimeLimit:
 
 
 def timeout(delay_s: float | None) -> TimeLimit:
-    """Raise TimeoutError if the block takes longer than `delay_s`. None means no limit."""
     return TimeLimit(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
 def timeout_at(deadline_s: float | None) -> TimeLimit:
-    """Raise TimeoutError if the block is still running at `deadline_s`. None means no limit."""
     return TimeLimit(deadline_s)

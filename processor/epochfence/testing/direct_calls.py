@@ -29,7 +29,7 @@ class DirectCall(RunningCall):
             call_id=call_id,
             tool=tool.name,
             arguments=None,
-            token=FenceToken(0, 1),
+            token=FenceToken(incarnation=0, epoch=1),
             idempotency_key=f"{call_id}@0",
             execution_id=uuid.uuid4().hex,
             deadline_s=time.monotonic() + tool.timeout_ms / 1000,
@@ -72,7 +72,7 @@ class PassThroughFence:
     def intercept_calls(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
         step = StepState(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
-        return enter_site(CallSite(self, step, lambda: None, running_tool=call))
+        return enter_site(CallSite(self, step, conversation=lambda: None, running_tool=call))
 
 
 @contextmanager

@@ -67,7 +67,7 @@ class ModelNodeRun:
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = to_messages(get_messages(state))
-        self._stable_count = count_stable_prefix(self._stored)
+        self._stable_count = count_stable_prefix(self._stored)  # leading messages already in final order
         self._config = config
         self._pending_replays = _PENDING_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
         self._agent_key = get_agent_key(config)
@@ -76,11 +76,14 @@ class ModelNodeRun:
         self._run_key = _get_run_key()
         is_first_request = self._run_key not in _STARTED_RUNS
         bookmark = get_bookmark(state)
-        if is_first_request and TurnIds.of_run(config.get("configurable"), None):
+        if is_first_request and TurnIds.of_run(
+            config.get("configurable"), own_id=None
+        ):  # the application gave turn ids
             # Use the bookmark on the messages: an edit may have removed some that the state's bookmark covers.
             bookmark = None
         history = describe_messages(self._stored, bookmark, config, tools, self._stable_count)
-        # A user's denial resumes the graph as a new run, so it can only precede a run's first request.
+        # `bypassed` lists results that may be a user's refusal to approve a call. That resumes the graph as a new run,
+        # so it can only precede a run's first request.
         if not is_first_request:
             history = replace(history, bypassed=())
         self.history = replace(history, begins_run=is_first_request and not self._filter_tail(MessageKind.RESTORED))
@@ -91,15 +94,16 @@ class ModelNodeRun:
     def set_additions(self, additions: Restored) -> None:
         """Store the additions, plus the notices still due for calls that were just replayed."""
         notices = _collect_notices(self._filter_tail(MessageKind.EARLIER))
-        history_text = "\n".join(self.history.said) if notices else ""
+        history_text = "\n".join(self.history.said) if notices else ""  # the user and tool messages
         due = [notice for notice in notices if notice not in history_text]
         # A call that the history also has with another result ("Stopped") needs a notice that links the two.
-        due += _collect_notices(self._filter_tail(MessageKind.RESTORED), only_closed=True)
+        due += _collect_notices(self._filter_tail(MessageKind.RESTORED), only_with_other_result=True)
         self.additions = additions.with_lines(due)
         recent = self._stored[self._stable_count :]
         self._is_unchanged = _are_identical(self._arrange(recent), recent)
 
     def _filter_tail(self, *kinds: MessageKind) -> list[BaseMessage]:
+        """Filter what follows the last model reply. Restored calls are RESTORED in this turn, or EARLIER before it."""
         tail = ordering.get_tail(wrap_messages(self._stored[self._stable_count :]))
         return [message.item for message in tail if message.kind in kinds]
 
@@ -114,7 +118,7 @@ class ModelNodeRun:
         """
         pending = self._pending_replays.get(self._agent_key, {})
         replayed_ids: Collection[str] = pending
-        run = find_exclusive_run(self._config)
+        run = find_exclusive_run(self._config)  # set if a conversation's newer run supersedes its older ones
         if run is not None:
             # Ignore replays started by a superseded run. Count this run's own, and those whose results are the last
             # messages in the state, as happens after an interrupt.
@@ -145,6 +149,7 @@ class ModelNodeRun:
         """Merge the additions into the messages after the stable prefix."""
         wrapped = wrap_messages(recent)
         accepted = [message for message in wrapped if not _has_id_in(message.item, self._rejected)]
+        # The bridge is a filler reply, since some providers reject a user message right after a tool result.
         bridge = Message(MessageKind.BRIDGE, hide_from_message_stream(AIMessage(rules.BRIDGE), self._config))
         messages = accepted + self._build_missing_messages(accepted)
         arranged = ordering.arrange_messages(messages, bridge, self._build_text_message)
@@ -198,7 +203,7 @@ class ModelNodeRun:
         if self.additions.note:
             added.append(HumanMessage(self.additions.note))
         for calls in _group_by_turn(self.additions.calls):
-            added += [_build_replay_message(calls, ()), *map(self._build_fallback_result, calls)]
+            added += [_build_replay_message(calls, in_place=()), *map(self._build_fallback_result, calls)]
         return wrap_messages([hide_from_message_stream(message, self._config) for message in added])
 
     def _build_fallback_result(self, call: MissedCall) -> ToolMessage:
@@ -235,13 +240,13 @@ def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     return [group for group in (earlier, current) if group]
 
 
-def _collect_notices(restored: Sequence[BaseMessage], *, only_closed: bool = False) -> list[str]:
+def _collect_notices(restored: Sequence[BaseMessage], *, only_with_other_result: bool = False) -> list[str]:
     replay_metadata = [
         message.response_metadata[REPLAY_KEY][call["id"]]
         for message in restored
         for call in getattr(message, "tool_calls", ())
     ]
-    return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_closed]
+    return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_with_other_result]
 
 
 def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
@@ -254,7 +259,7 @@ def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[Missed
             "note": call.note,
             "in_place": call.tool_call_id in in_place_ids,
             "success": success,
-            "closed": call.is_closed,
+            "closed": call.is_closed,  # the history also has the call, with another result
         }
     return AIMessage("", tool_calls=tool_calls, response_metadata={REPLAY_KEY: replay_metadata})
 

@@ -59,4 +59,5 @@ def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config
 
 
 def _is_synthetic(message: Any) -> bool:
+    """Whether the message is a removal, or consists only of text that epochfence generated."""
     return isinstance(message, RemoveMessage) or bool(message.text and not without_notes(message.text))

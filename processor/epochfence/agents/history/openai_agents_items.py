@@ -6,7 +6,8 @@ session or else in a ledger (an append-only list in the log). An addition is anc
 it, and later requests reinsert it there.
 
 `History` describes the items to the `restoring` module, which returns what is missing as `Restored`. The *bookmark* is
-a cursor that records how much of the conversation's log the history has seen.
+a cursor that records how much of the conversation's log the history has seen. A *turn* starts with a user message;
+a *run* is one execution of the agent, and makes several model requests.
 """
 
 import hashlib
@@ -45,6 +46,7 @@ _ALL_ITEMS = 2**31 - 1
 _MAX_CACHED_REQUESTS = 1024
 _ADDITION_RETENTION_MS = 30 * 24 * 3600 * 1000
 _FORMAT = ResponsesFormat()
+# Filler: some providers reject a user message right after a tool result.
 _BRIDGE = {"role": "assistant", "content": rules.BRIDGE}
 
 
@@ -60,7 +62,7 @@ class _ModelRequest:
     user_text: str | None = None
     turn: Turn | None = None
     sent_items: Sequence[Item] = ()
-    """The turn's input items so far. Tracked only if it has ids and the provider may be storing the history."""
+    """The turn's input items so far. Tracked only with `TurnIds`, and if the provider may be storing the history."""
 
 
 _LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKeyDictionary()
@@ -68,8 +70,6 @@ _LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" =
 
 
 class RequestRestorer:
-    """Repairs the input of one model request."""
-
     def __init__(
         self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any], ids: TurnIds | None
     ) -> None:
@@ -108,10 +108,11 @@ class RequestRestorer:
             previous = self._drop_sent_items(previous)
         new_items = self._items[previous.length :]
         extends_previous = bool(new_items) and self._prefix_digests[previous.length] == previous.digest
+        # A handoff to another agent may filter the input, which then no longer extends the previous one.
         is_filtered_handoff = not extends_previous and self._is_handoff_from(previous)
         is_same_turn = is_filtered_handoff or (extends_previous and _find_turn(new_items) is None)
         if is_same_turn and previous.turn is not None:
-            self.turn = replace(previous.turn, is_unanswered=False)
+            self.turn = replace(previous.turn, is_unanswered=False)  # the model has already replied in this turn
         if self._session is None:
             additions = await self._load_valid_additions()
         else:
@@ -130,13 +131,14 @@ class RequestRestorer:
         bookmark = previous.bookmark if extends_previous else None
         history = build_history(self._conversation, bookmark, after_bookmark, full_input, tools)
         recent = _FORMAT.wrap_all(after_bookmark if extends_previous else self._items)
-        # A new result whose tool was never invoked may be a user's denial.
+        # A new result whose tool was never invoked may be a user's refusal to approve the call.
         bypassed = ordering.find_unread_result_ids(recent).difference(invoked)
 
         def get_results(tool_call_id: str) -> list[Any]:
             """For denials, ignore the session: it may hold another attempt's result, which the model will not see."""
             return _get_results(self._items if tool_call_id in bypassed else after_bookmark, tool_call_id)
 
+        # `inserts_earlier_calls` also restores the lost calls of earlier turns, before the user's message.
         history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=get_results)
         history = replace(history, begins_run=not is_same_turn, bypassed=bypassed)
         restored = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
@@ -163,10 +165,7 @@ class RequestRestorer:
         return self._items[-1].get("type") == "function_call_output" and not _has_calls(self._items)
 
     def _drop_sent_items(self, previous: _ModelRequest) -> _ModelRequest:
-        """Drop items already sent, and return `previous` reset to an empty input.
-
-        The framework resends an item if a notice was appended to it.
-        """
+        """Drop items that the framework resends because a notice was appended. Return `previous` with no input."""
         self._sent_items = previous.sent_items
         self._items = [item for item in self._items if item not in previous.sent_items]
         self._prefix_digests = _hash_prefixes(self._items, self._sub_agent)
@@ -210,7 +209,7 @@ class RequestRestorer:
         return stored if len(stored) >= len(self._items) else full_input
 
     async def _store_missing_items(self, restored: Restored, full_input: list[Item]) -> list[Item]:
-        calls = [*restored.in_place, *restored.calls]
+        calls = [*restored.in_place, *restored.calls]  # `in_place`: the input has the call, but not its result
         result_by_call_id = {call.call_id: await self._render_result(call, restored) for call in calls}
         added = _build_missing_items(restored, full_input, result_by_call_id)
         if not added:
@@ -233,7 +232,7 @@ class RequestRestorer:
             calls = [call for call in (*restored.in_place, *restored.calls) if call.tool_call_id == item.get("call_id")]
             if "output" not in item or not calls:
                 raise
-            item = {**item, "output": restored.left_out(calls[0])}
+            item = {**item, "output": restored.left_out(calls[0])}  # describes the call without its result
             await self._store_addition([item])
         return item
 
@@ -408,10 +407,11 @@ def build_history(
         conversation,
         bookmark,
         answered,
+        # Notices found in these texts are not repeated.
         said=[get_text(item) for item in (*after_bookmark, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
         unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
-        keeps_ids=False,
+        keeps_ids=False,  # restored calls get new tool_call_ids
         list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
     )

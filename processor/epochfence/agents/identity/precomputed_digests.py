@@ -41,7 +41,7 @@ def use_digests(digests: Digests) -> Iterator[None]:
 
 async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
     has_secrets = _has_secrets(tool, arguments)
-    site = call_sites.get_current_site()
+    site = call_sites.get_current_site()  # the enclosing step, transaction, tool or model's tool call
     if (not has_secrets and tool.resource is None) or _must_start_immediately(site):
         return {}
     needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
@@ -50,7 +50,7 @@ async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict
 
 
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
-    if tool.unlogged:
+    if tool.unlogged:  # the names of arguments that are declared secret
         return True
     values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
     objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
@@ -82,5 +82,5 @@ def _dry_run(
         model_arguments = None if call is None else call.arguments
         call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
         if tool.key is not None:
-            list_key_call_ids(call_arguments, tool.key, [], call)
+            list_key_call_ids(call_arguments, tool.key, former_names=[], call=call)
     return needed

@@ -75,7 +75,7 @@ class ModelCall:
     - `conversation`: returns the conversation if it differs from the scope, or None if there is none.
     - `turn`: returns the turn in which the model made the call, as in `History.turn`.
     - `was_unconverted`: an older release passed `arguments` to the tool unconverted, and derived the key from them.
-    - `exclusive_run`: for an exclusive run, the object that was passed to `turn_of`.
+    - `exclusive_run`: the agent run passed to `turn_of`, if only a conversation's newest run may start calls.
     """
 
     identity: Callable[[], CallIdentity]
@@ -106,7 +106,7 @@ def short_hash(text: str) -> str:
 
 
 class StepState:
-    """Tracks the calls in one attempt of a block. `identity` returns the identity of the first call.
+    """Numbers the calls made at one site, within one attempt. `identity` returns the identity of the first call.
 
     With `deduplicate`, a second identical call gets the first one's result instead of running.
     """
@@ -146,9 +146,9 @@ class StepState:
 
 
 class EnclosedCall(Protocol):
-    """A fenced call that was made directly within a model's tool call."""
+    """A fenced call whose innermost site is a model's tool call."""
 
-    is_direct: bool
+    is_direct: bool  # the model requested this very tool
     has_ended: bool
 
     @property
@@ -177,7 +177,7 @@ class RunningModelCall:
     has_failed: bool = False
     """The framework has failed the call, so its tool must no longer start."""
     sub_agent_sites: set[str] = field(default_factory=set)
-    """Site ids of its sub-agents' calls in this attempt, which cannot have been lost in a crash."""
+    """Hashed call_ids of its sub-agents' calls in this attempt, which cannot have been lost in a crash."""
     request_count: int = 0
     """The number of fenced calls that were requested within it, at any depth."""
 
@@ -236,7 +236,6 @@ class CallSite(NamedTuple):
 
     @property
     def path(self) -> list[ModelCallRef]:
-        """The enclosing model calls, outermost first."""
         path = []
         for model_call in self.model_calls:
             site_id = ""
@@ -404,6 +403,7 @@ def enter_step(
     abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
         site = site._replace(abort_callbacks=abort_callbacks)
+    # If the step is in a generator, the code that iterates it also counts as inside.
     block = Block(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
     open_block = OpenBlock(site, parent_site, block)
     try:
@@ -450,7 +450,7 @@ def create_tool_site(
 
 
 def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
-    run = transaction.outer
+    run = transaction.outer  # the transaction's own call, the parent of those in its block
     assert run is not None
     conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
     site = _create_nested_site(fence, run, "transaction", conversation, parent_site, is_rerun=transaction.number > 0)

@@ -88,12 +88,11 @@ def _convert(name: str, annotation: Any, value: Any) -> Any:
 
 
 def _build_validator(annotation: Any) -> "TypeAdapter[Any] | None":
-    """Return None if Pydantic has no schema for the annotation."""
     from pydantic import PydanticUserError, TypeAdapter
 
     try:
         return TypeAdapter(annotation)
-    except PydanticUserError:
+    except PydanticUserError:  # no schema for the annotation
         return None
 
 

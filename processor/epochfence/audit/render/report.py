@@ -71,6 +71,7 @@ def write_pages(
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for partition, call_ids in _group_listed_calls(report, archive.facts.partition_count).items():
+            # `asked` is the requested time range.
             within = TimeRange(None if report.opened_before else report.asked.since_ms, report.asked.until_ms)
             for call_id, timeline in read_timelines(archive, partition, call_ids, within).items():
                 name = to_timeline_file_name(call_id)

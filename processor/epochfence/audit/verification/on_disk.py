@@ -72,10 +72,7 @@ def create_mapping(on_disk: bool) -> MutableMapping[Any, Any]:
 
 
 class ReplayedCalls(Mapping[str, CallRecord]):
-    """The call and ledger records that replaying a partition has produced, by key.
-
-    With `on_disk`, the partition also uses this object as its `ClosedCallStore`.
-    """
+    """A replayed partition's call and ledger records, by key. With `on_disk`, it is also its `ClosedCallStore`."""
 
     def __init__(self, partition: Partition, on_disk: bool) -> None:
         self._partition = partition

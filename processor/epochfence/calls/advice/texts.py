@@ -70,7 +70,7 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
         return describe_rollback(tool, state)
     cause = cause or _describe_cause(state, inputs)
     effect = classify_effect(state, inputs)
-    if effect in NOT_DONE:
+    if effect in NOT_DONE:  # absent or being undone
         was_checked = effect is ReportedEffect.ABSENT and (inputs.lookup_found_nothing or not inputs.can_undo)
         return f"{tool} was not done: {cause}. {_CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[effect]}"
     if effect is ReportedEffect.KEPT:
@@ -83,11 +83,10 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
 
 
 def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
-    """Describe what the model can safely do next."""
     advice = choose_advice(state, inputs)
     effect = classify_effect(state, inputs)
     if advice is Advice.CHECK_FIRST:
-        delay = _format_duration(inputs.lands_within_ms)
+        delay = _format_duration(inputs.lands_within_ms)  # how long the request may still take effect
         return f"{ADVICE[advice]} {delay} or more after this failure. Other work can go on."
     if effect is ReportedEffect.UNDER_WAY:
         return f"{ADVICE[advice]} {NO_FOLLOW_UP}"
@@ -102,7 +101,7 @@ def describe_rollback(call_name: str, undo_state: object) -> str:
         return f"{call_name} was done and was to be taken back, but an operator has decided that its effect stays."
     if isinstance(undo_state, Escalated):
         return f"{call_name} was done and could not be taken back. {FLAGGED}"
-    is_undone = isinstance(undo_state, Compensated) and not undo_state.unsettled
+    is_undone = isinstance(undo_state, Compensated) and not undo_state.unsettled  # no late effect is left to undo
     return f"{call_name} was done and then taken back. Its effect {'has been' if is_undone else 'is being'} undone."
 
 

@@ -8,8 +8,9 @@ and `Reconciler` takes over.
 Example: an idempotent `charge_card` raises ConnectionError, and its `lookup` finds no charge. After a backoff, attempt
 2 resends the request with the same idempotency key. Its result commits the call, and the caller never sees the error.
 
-`Permit` is the state of an open call that is not yet fenced. A *slot* reserves a thread for the tool. `_ms` timestamps
-use the log's clock, and `_s` timestamps use the event loop's.
+`Permit` is the state of a call that is not yet fenced. An attempt needs a *slot* (a thread for the tool) and the
+*lease* (the right to run it, recorded in the call's attempt ledger, which all processes share). `_ms` timestamps use
+the log's clock, and `_s` timestamps use the event loop's.
 """
 
 import asyncio
@@ -51,11 +52,7 @@ _NEVER_MS = 2**62
 
 
 class RetryLoop:
-    """One caller's retry loop.
-
-    `tool_call` is the event that opened the call, `run` holds the state of this caller's attempts, and `history`
-    receives the call's decisions.
-    """
+    """One caller's loop. `tool_call` opened the call, `run` tracks our attempts, and `history` receives decisions."""
 
     def __init__(
         self,
@@ -81,25 +78,24 @@ class RetryLoop:
         self._loop = asyncio.get_running_loop()
         self._base_deadline_s = self._loop.time() + call.tool.longest_ms / 1000
         self._lookups = LookupRunner(call.call_log, call.tool)
-        self._snapshot = AttemptSnapshot(call.ledger.initial, 0)
+        self._snapshot = AttemptSnapshot(call.ledger.initial, entry_count=0)
         self._can_retry = True
-        self._has_started = not call.has_resources
-        self._before_state: bytes | None = None
+        self._has_started = not call.has_resources  # with resources, the tool starts only after a logged start entry
+        self._before_state: bytes | None = None  # the old state, as read by the tool's `before` callback
         self._latest_attempt: FinishingAttempt | None = None
         self._retry_at_ms = 0
         self._overlaps_other_attempt = False
         """This caller started an attempt while another process held a lease. That process may still succeed."""
         self._has_result = False
         self._is_cancelled = False
-        self._next_slot: ThreadSlot | None = None
-        """The slot for a retry that is due."""
+        self._next_slot: ThreadSlot | None = None  # for a retry that is due
         self._wait_timeout: TimeLimit | None = None
         """The timeout of the current wait. `_wake` expires it early."""
 
     # ---- caller interface --------------------------------------------------------------------------------------------
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool of a call that this caller opened. A delayed start must record its lease explicitly."""
+        """Start the tool of a call that this caller opened. Only a delayed first attempt has to record its lease."""
         self._has_started = True
         slot = self._prerequisites.admission.hand_over_slot()
         self._spawn_attempt(self._run_first_attempt(free_resources, is_delayed=is_delayed), slot)
@@ -113,7 +109,7 @@ class RetryLoop:
         self._can_retry &= self._matches_logged_arguments
         refusal = await self._prerequisites.infer_opener_redirect(self.run.call_id)
         if refusal is not None:
-            await report_refusal(self._services, self._call, self._build_running_call(1), refusal)
+            await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), refusal)
         call_log = self._call.call_log
         query = build_state_query(self.run.call_id, call_log.source, call_log.connection.now_ms())
         return await self.wait(require_known(await self._history.submit(query, call_log.answer_timeout_ms)))
@@ -141,6 +137,7 @@ class RetryLoop:
     async def can_retry_now(self) -> bool:
         """Whether the running attempt may execute the tool again."""
         is_cancelled = self._is_cancelled or self.run.cancel_task is not None
+        # `rejects_nested_calls` means that this run or an ancestor was aborted or has ended.
         is_wanted = self._can_retry and not is_cancelled and not self.run.rejects_nested_calls
         return is_wanted and self._loop.time() < self._deadline_s and await self._prerequisites.prepare_retry(self.run)
 
@@ -154,9 +151,10 @@ class RetryLoop:
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._apply_pending_decisions(state)
+            # Settled means that neither the tool nor its undo has work left.
             if not isinstance(state, Permit) and (is_settled(state) or isinstance(state, Committed | Failed)):
                 self._can_retry = False
-                self.run.is_closed = True
+                self.run.is_closed = True  # the caller has seen the final outcome
                 return state
             if isinstance(state, Permit) and self._is_attempt_on_time:
                 # Nothing has gone wrong yet, so just wait for the attempt.
@@ -171,12 +169,13 @@ class RetryLoop:
                 await self._call.ledger.compare_and_set(self._snapshot, updated)
             elif stops_recovery and not self._has_stale_escalation(state):
                 return await self._fence_if_open(state)
-            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:
+            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:  # KEEP accepts a found result
                 return state
             elif self._loop.time() >= self._deadline_s:
                 return _as_under_way(await self._fence_if_open(state))
             elif action is FinishingAction.LOOKUP:
                 await self._run_lookup()
+            # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
             elif action in (FinishingAction.RETRY, FinishingAction.RERUN) and not self._is_waiting_for_slot:
                 await self._start_attempt(is_retry=action is FinishingAction.RETRY)
             else:
@@ -193,11 +192,8 @@ class RetryLoop:
 
     @property
     def _matches_logged_arguments(self) -> bool:
-        """Whether this caller's arguments match the logged ones.
-
-        A caller with the same key but other arguments must not retry, because the undo would not cover its effect.
-        """
-        target = self.run.tool.target
+        """A caller with the same key but other arguments must not retry: the undo would not cover its effect."""
+        target = self.run.tool.target  # maps arguments to a comparison key
         return target(self._request.arguments) == target(self._tool_call.arguments or b"")
 
     @property
@@ -233,9 +229,10 @@ class RetryLoop:
     async def _apply_decision(self, state: CallState, committed: CommittedDecision) -> CallState:
         """Return the state after a decision, and record whether it cancels the call or carries a late result."""
         decision = committed.decision
-        if decision.incarnation != self._call.ref.incarnation or decision.is_question:
+        if decision.incarnation != self._call.ref.incarnation or decision.is_question:  # a state query changes nothing
             return state
         self._is_cancelled |= is_cancellation(decision)
+        # `evidence` is the payload of a result that reported an effect.
         self._has_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
         return require_known(await self._history.resolve_state(committed))
 
@@ -393,12 +390,11 @@ class RetryLoop:
         try:
             self._before_state = await self._prerequisites.complete(self.run, free_resources)
         except NoEffect as not_started:
-            await report_refusal(self._services, self._call, self._build_running_call(1), not_started)
+            await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), not_started)
         else:
             await self._run_attempt(1, is_retry=False)
 
     async def _run_attempt(self, attempt_number: int, *, is_retry: bool) -> None:
-        """Run one attempt, then schedule the next lookup and retry."""
         running = self._build_running_call(attempt_number)
         attempt = FinishingAttempt(
             self._services,
@@ -423,7 +419,7 @@ class RetryLoop:
         """Build the argument for the tool. All attempts share epoch 1 and one idempotency key."""
         tool_call, ref = self._tool_call, self._call.ref
         key = tool_call.idempotency_key or str(ref)
-        token = FenceToken(ref.incarnation, 1)
+        token = FenceToken(ref.incarnation, epoch=1)
         deadline_s = self.run.deadline_s
         return RunningCall(
             ref.call_id, tool_call.tool, tool_call.arguments, token, key, new_id(), deadline_s, attempt_number, self.run

@@ -3,8 +3,9 @@
 `build_plan` is pure and lists what it still needs: calls to read, ledgers to close and holds to release. `PlanLoader`
 does those and plans again until nothing is pending. A preview runs the same loop but simulates the writes in memory.
 
-Terms: a *hold* is a reference to a call that is shared through a key. A *lineage* is the id of a parent's nested-call
-ledger. A *suspended* run stopped to ask for user input. A *pointer* locates the outcome of an expired call in the log.
+Example: to roll back `book_trip`, the loader reads that call, closes its ledger of nested calls (an append-only list in
+the log, named by the parent's *lineage*), and reads the `book_flight` listed there. If that call is shared through a
+key, it releases the trip's *hold* (reference) on it. If it has expired, a *pointer* locates its outcome in the log.
 """
 
 from collections.abc import Sequence
@@ -62,7 +63,7 @@ class PlanLoader:
             await self._update_holds(pending.override_call_id, holding.override_holds)
 
     async def _load_call(self, listed: CallListing) -> None:
-        """Add a call to the inputs. If it is suspended, also find the run that resumed it."""
+        """Add a call to the inputs. If it was suspended to ask for user input, also find the run that resumed it."""
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
             run: LoadedCall | MissingCall = loaded
@@ -70,8 +71,8 @@ class PlanLoader:
                 run = await self._read_next_run(run)
             if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE_LABEL in run.call.labels:
                 self.inputs.resumed_by[run.lineage] = run
-        elif self.scope.group:
-            # An earlier run of this plan may have undone this call and released its holds, so reread that list.
+        elif self.scope.group:  # the id of the rollback, or the lineage of the parent being undone
+            # An earlier execution of this plan may have undone this call and released its holds, so reread that list.
             self.inputs.last_released = None
         self.inputs.calls[listed.call_id] = loaded
 
@@ -85,7 +86,7 @@ class PlanLoader:
     async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
         """Read a call's current state. If its ToolCall may still be in flight, cancel it so that it cannot start."""
         state = await self.retention.fetch_state(listed.call_id)
-        if state is None and self._call_log.is_within_retention(listed.at_ms):
+        if state is None and self._call_log.is_within_retention(listed.at_ms):  # too recent to have expired
             if self._is_preview:
                 return MissingCall.NO_EFFECT
             state = require_known(await self._call_log.planner.cancel(listed.call_id))
@@ -131,7 +132,7 @@ class PlanLoader:
         ledger = self._call_log.ledger(ledgers.nested_calls(lineage))
         head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
         listed_by_id: dict[str, CallListing] = {}
-        if head is None and lineage == self.scope.group:
+        if head is None and lineage == self.scope.group:  # this log has no ledgers
             for number, call_id in enumerate(self._local_call_ids, 1):
                 listed_by_id[call_id] = CallListing(call_id, entry_number=number)
         for record in await ledger.read_records(head):
@@ -156,7 +157,7 @@ class PlanLoader:
         await self._update_holds(call_id, *updates)
 
     async def _read_last_released(self) -> None:
-        """Load the calls whose last hold this plan has released, including in earlier runs."""
+        """Load the calls whose last hold this plan has released, including in earlier executions."""
         ledger = self._call_log.ledger(holds.last_released_ledger(self.scope.group))
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):

@@ -1,8 +1,8 @@
 """Keeps calls reachable beyond `retention_ms` while a rollback or an open parent call may still need to undo them.
 
 The processor expires a closed call after `retention_ms`, and that cannot be extended. But the call's ToolCall and
-decisions stay in the topics, and a ledger's lifetime can be extended. So unfinished work saves an *outcome pointer* for
-each call: the seq of the decision that has its outcome, or NOTHING_TO_UNDO.
+decisions stay in the topics, and the lifetime of a ledger (an append-only list in the log) can be extended. So
+unfinished work saves an *outcome pointer* for each call: the seq of the decision with its outcome, or NOTHING_TO_UNDO.
 
 | unfinished work | needs | stores the pointer in |
 |---|---|---|
@@ -14,15 +14,15 @@ each call: the seq of the decision that has its outcome, or NOTHING_TO_UNDO.
 Example: `retention_ms` is one day, and a rollback is stuck for three on a failing undo. The older `book_flight` expires
 meanwhile, but its pointer still leads to its result, so it can be undone when its turn comes.
 
-A plan also uses the pointers of earlier rollbacks and open undo calls, so a request can be repeated for as long as
-those are unfinished.
+A *plan* (the steps of a rollback or of a parent's undo) also uses the pointers of earlier rollbacks and open undo
+calls, so a request can be repeated for as long as those are unfinished.
 
 A call found through a pointer may have been undone by an undo that has expired too. To detect this, every undo closes
 the call's `undo_opened` ledger, which outlives all pointers.
 
 Without a running agent, pointers and ledgers last 7 days beyond `retention_ms`, or 30 days once a plan exists. A
-waiting plan renews them. A log that retains calls until they are archived needs none of this, because archiving stops
-at unfinished work.
+waiting plan renews them. A log that retains calls until they are archived (not `expires_by_time`) needs none of this,
+because archiving stops at unfinished work.
 """
 
 import asyncio
@@ -88,6 +88,7 @@ class PlanRetention:
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
+        # `group` is the rollback's call_id, or the parent's lineage (the name of its ledger of nested calls).
         self._pointer_ledger = call_log.ledger(ledgers.rollback_index(scope.group)) if scope.group else None
         self.pointers: dict[str, int] = {}
         """By call_id. Ledger entries store a pointer as `result_seq`."""
@@ -158,7 +159,7 @@ class PlanRetention:
             return await _read_pointers(self._pointer_ledger)
         pointers: dict[str, int] = {}
         for rollback in self._scope.earlier_rollbacks:
-            if not is_settled(await self._call_log.fetch_state(rollback)):
+            if not is_settled(await self._call_log.fetch_state(rollback)):  # it still has work left
                 pointers |= await _read_pointers(self._call_log.ledger(ledgers.rollback_index(rollback)))
         return pointers
 
@@ -219,9 +220,9 @@ class PlanRetention:
         has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
         if state is not None and has_ended and (pointer := to_outcome_pointer(state)) is not None:
             self.pointers[ref.call_id] = pointer
-        if loaded.is_keyed:
+        if loaded.is_keyed:  # its holds ledger lists those who share it through the key
             await self._call_log.ledger(holds.ledger(ref)).fetch_head(keep_ms=UNDO_KEEP_MS)
-        if CLAIMS_LABEL in loaded.call.labels:
+        if CLAIMS_LABEL in loaded.call.labels:  # it locked resources, which its start entry lists
             start_ledger = self._call_log.ledger(ledgers.tool_start(ref))
             start = await start_ledger.read_newest_record(await start_ledger.fetch_head(keep_ms=UNDO_KEEP_MS))
             for name in () if start is None else start.entry.claims:
@@ -237,7 +238,7 @@ class PlanRetention:
         if self._pointer_ledger is None or not (unsaved or self._stored):
             return
         head = await self._pointer_ledger.fetch_head(keep_ms=UNDO_KEEP_MS)
-        if head is None:
+        if head is None:  # this log has no ledgers
             return
         for chunk in _split_by_size(unsaved, head.max_body_bytes // 2):
             await self._pointer_ledger.append(RollbackIndexEntry(chunk), keep_ms=UNDO_KEEP_MS)

@@ -39,7 +39,6 @@ class FileSender:
         self._on_failed = on_failed
         self._completed: queue.SimpleQueue[tuple[int, Future[Appended]]] = queue.SimpleQueue()
         self.in_flight = 0
-        """The number of events that are neither acknowledged nor failed."""
         self._thread = LoopThread("epochfence-sender")  # never closed: it ends with the program
         self._connection = FileConnection(settings, path)
         self._thread.run(self._connection.__aenter__())
@@ -78,6 +77,5 @@ class FileSender:
             self._on_failed(request_id, ClusterError(str(error)))
 
     def flush(self) -> None:
-        """Wait until every event is acknowledged or has failed."""
         while self.in_flight:
             self.poll(_POLL_TIMEOUT_S)

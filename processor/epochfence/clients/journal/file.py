@@ -1,7 +1,7 @@
 """A journal stored in a local SQLite file, which several processes may share.
 
-A journal records started tools and completed undos, so that a restart does not repeat them. The SQL is in
-`statements.py`. This module manages the connection:
+A journal records started tools and completed undos, so that a restarted gateway (which runs tools) or compensator
+(which runs undos) does not repeat them. The SQL is in `statements.py`. This module manages the connection:
 - Every commit is synced to disk. WAL mode needs one fsync instead of three, but relies on shared memory, so it is
   disabled on network file systems.
 - In SQLite 3.7.0 to 3.51.2, a checkpoint that races with a WAL reset can corrupt the file
@@ -90,7 +90,7 @@ class FileJournal:
             asyncio.run(main(journal))
     """
 
-    # These track database failovers, which a local file does not have.
+    # The journal interface reports database failovers through these. A local file has none.
     losses = in_doubt_before_ms = 0
 
     def __init__(self, path: Path | str) -> None:
@@ -189,7 +189,6 @@ class _JournalConnection:
         return self._inode in (None, get_inode(self._path))
 
     def is_intact(self) -> bool:
-        """Whether the connection is open and none of its files was deleted."""
         return self._is_connected and self._side_files.find_deleted() is None
 
     def connect_if_needed(self) -> None:
@@ -233,7 +232,6 @@ class _JournalConnection:
             abandon(self, self._inode or get_inode(self._path))
 
     def _require_usable_file(self) -> None:
-        """Raise JournalError if the file was deleted, replaced, or marked as unusable in this process."""
         if not self.is_same_file():
             change = "replaced" if Path(self._path).exists() else "deleted or moved"
             raise JournalError(f"the journal {self._path} was {change} while it was in use: put it back")
@@ -244,10 +242,7 @@ class _JournalConnection:
             )
 
     def _wait_for_wal_recovery(self) -> None:
-        """Wait while another process still has deleted side files open.
-
-        They may hold the newest commits, without which a tool could run twice.
-        """
+        """Wait while another process has deleted side files open. Without their commits, a tool could run twice."""
         path = Path(self._path)
         deadline = time.monotonic() + BUSY_TIMEOUT_S
         if self._path == ":memory:" or not path.exists() or _is_on_network_fs(path):
@@ -261,7 +256,6 @@ class _JournalConnection:
             time.sleep(_BUSY_RETRY_DELAY_S)
 
     def _recover_deleted_wal(self) -> None:
-        """If a side file was deleted, copy its commits into the main file."""
         if (deleted := self._side_files.find_deleted()) is not None:
             log.warning("a file of the journal was deleted while it was in use", path=deleted)
             self._side_files.checkpoint_wal()
@@ -278,7 +272,7 @@ class _JournalConnection:
             cleanup_on_error.callback(self._connection.close)
             self._configure()
             cleanup_on_error.pop_all()
-        self._side_files: SideFiles = SideFiles(self._connection, self._path, "")
+        self._side_files: SideFiles = SideFiles(self._connection, self._path, "")  # "" also watches the main file
         self._inode = get_inode(self._path)
         self._is_connected = True
         self._finalizer = weakref.finalize(self, self._side_files.abandon_if_outdated)
@@ -360,7 +354,6 @@ class _JournalConnection:
             raise sqlite3.OperationalError("another program is reading it")
 
     def checkpoint_if_due(self) -> None:
-        """Checkpoint the WAL if it is too large or too old."""
         try:
             wal_bytes = Path(f"{self._path}-wal").stat().st_size
         except OSError:
@@ -376,8 +369,6 @@ class _JournalConnection:
 
 
 class _ConnectionRegistry:
-    """This process's journal connections, one per file."""
-
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._connection_by_path: weakref.WeakValueDictionary[str, _JournalConnection] = weakref.WeakValueDictionary()

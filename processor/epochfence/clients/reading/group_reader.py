@@ -36,7 +36,7 @@ class KafkaGroupReader(AsyncCommittedReader):
     def __init__(
         self, config: Mapping[str, object], topic: str, load_offsets: OffsetLoader, decoder: OutputDecoder
     ) -> None:
-        super().__init__(config, topic, {}, str(config["group.id"]))
+        super().__init__(config, topic, start_offsets={}, group=str(config["group.id"]))
         self._decoder = decoder
         self._load_offsets = load_offsets
         self._seal_filter = SealFilter(topic, decoder)
@@ -54,7 +54,6 @@ class KafkaGroupReader(AsyncCommittedReader):
         return Batch(decisions, fetched.next_offsets, caught_up=False)
 
     async def seek_to_stored_offsets(self) -> None:
-        """Reload the offsets of the assigned partitions and resume from them."""
         # Discard what was prefetched from the old offsets.
         self._prefetch = None
         await asyncio.get_running_loop().run_in_executor(self._executor, self._reassign)
@@ -100,7 +99,6 @@ class KafkaGroupReader(AsyncCommittedReader):
         consumer.unassign()
 
     def _fetch(self) -> FetchedBatch:
-        """Fetch the next sealed records, or raise the error from a failed assignment."""
         fetched = super()._fetch()
         if self._assign_error is not None:
             raise self._assign_error

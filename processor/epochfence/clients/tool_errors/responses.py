@@ -37,8 +37,7 @@ class HttpResponse:
 
     status: int
     headers: Any = None
-    method: str = ""
-    """The request method, if known."""
+    method: str = ""  # of the request, if known
     grpc_code: str = ""
     """The gRPC code from which `status` was mapped."""
     service_code: str = ""
@@ -69,7 +68,7 @@ class HttpResponse:
 def extract_http_response(error: BaseException) -> HttpResponse | None:
     """Return the error response in this exception, ignoring its chain, or None."""
     names = get_mro_names(error)
-    if not WEB_FRAMEWORK_ERRORS.isdisjoint(names):
+    if not WEB_FRAMEWORK_ERRORS.isdisjoint(names):  # a web application's own response, not a backend's
         return None
     extractor = next((_EXTRACTOR_BY_CLASS[name] for name in names if name in _EXTRACTOR_BY_CLASS), None)
     with suppress(Exception):  # it has no status, or was made by hand
@@ -90,7 +89,6 @@ def iter_attributes(source: object, paths: str) -> Iterator[Any]:
 
 
 def find_status(source: object) -> int | None:
-    """Return the HTTP status of an exception or response, if it has one."""
     values = iter_attributes(source, _STATUS_PATHS)
     return next((int(value) for value in values if isinstance(value, int) and 200 <= value < 600), None)
 
@@ -128,7 +126,7 @@ def _from_any_sdk(error: BaseException) -> HttpResponse:
 def _history_may_include_write(error: BaseException) -> bool:
     """Check earlier redirects, auth challenges and urllib3 retries for a request that may have been executed.
 
-    An entry without a status got no response, so it counts as one.
+    BY_HTTP_STATUS lists the statuses that rule that out. An entry without a status got no response, so it counts.
     """
     histories = iter_attributes(error, "history response.history response.raw.retries.history")
     statuses = [find_status(earlier) for history in histories for earlier in history]
@@ -221,7 +219,6 @@ def may_follow_resend(error: BaseException) -> bool:
 
 
 def extract_sqlstate(error: BaseException) -> str:
-    """Return the SQLSTATE of a database driver's error, or ""."""
     if "pg8000.DatabaseError" in get_mro_names(error) and error.args and isinstance(error.args[0], dict):
         return str(error.args[0].get("C", ""))
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")

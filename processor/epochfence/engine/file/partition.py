@@ -1,4 +1,4 @@
-"""One partition of a file log: its task, its watchdog, and the buffered writes of the open transaction.
+"""One partition of a file log: the task that decides its events, its watchdog, and the open transaction's writes.
 
 For each batch, the Decider calls `append_event` per event, then `flush`, then `on_commit` or `abort`. An event and its
 decision are committed together. `steady_ms` is the time of a SteadyClock, which resists wall clock jumps.
@@ -29,7 +29,8 @@ _WATCHDOG_BATCH_SIZE = 100
 class FilePartition:
     """Recovers a partition from the file and acts as the Sink of its task. Not thread-safe.
 
-    Methods that write need an open transaction on `log`. Raises LogError if the file is inconsistent.
+    Methods that write need an open transaction on `log`. Raises LogError if the file is inconsistent. The watchdog
+    times out calls that are `grace_ms` overdue; None disables it.
     """
 
     def __init__(
@@ -145,7 +146,6 @@ class FilePartition:
             rows.clear()
 
     def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """Buffer a decision until `flush`."""
         offset = self._decisions_end + len(self._decisions)
         self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 

@@ -38,7 +38,7 @@ def peek_closed_at_ms(reader: AvroReader, key: bytes, value: bytes) -> int | Non
         _skip_state(reader)
         _skip_call_and_orphans(reader)
         _skip_counters(reader)
-        if not reader.read_presence():
+        if not reader.read_presence():  # no closed_at_ms
             return None
         closed_at_ms = reader.read_long()
         reader.expect_end()
@@ -48,8 +48,7 @@ def peek_closed_at_ms(reader: AvroReader, key: bytes, value: bytes) -> int | Non
 
 
 def _skip_state(reader: AvroReader) -> None:
-    """Skip the fields `incarnation` to `call_digest`."""
-    _skip_optional_long(reader)
+    _skip_optional_long(reader)  # incarnation
     for _ in range(5):  # seq, call_seq, opened_at_ms, live_epoch, live_since_ms
         reader.read_long()
     reader.read_index(_KIND_COUNT)
@@ -66,8 +65,7 @@ def _skip_state(reader: AvroReader) -> None:
 
 
 def _skip_call_and_orphans(reader: AvroReader) -> None:
-    """Skip the fields `tool` to `remembered_orphans`."""
-    reader.skip_string()
+    reader.skip_string()  # tool
     has_arguments = _skip_optional_bytes(reader)
     reader.skip_string()  # idempotency_key
     reader.read_index(_POLICY_COUNT)
@@ -100,13 +98,12 @@ def _skip_remembered_orphans(reader: AvroReader) -> bool:
 
 
 def _skip_counters(reader: AvroReader) -> None:
-    """Skip the fields `key_number` to `compensations_sent`."""
-    _check_int(reader.read_long())
+    _check_int(reader.read_long())  # key_number
     _skip_optional_long(reader)  # key_first_epoch
     _skip_optional_bytes(reader)  # first_ok_execution
     _skip_optional_long(reader)  # settled_epoch
-    _check_int(reader.read_long())
-    _check_int(reader.read_long())
+    _check_int(reader.read_long())  # calls_sent
+    _check_int(reader.read_long())  # compensations_sent
 
 
 def _check_int(number: i64) -> None:

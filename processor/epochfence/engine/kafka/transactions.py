@@ -195,10 +195,7 @@ class Transactions:
         return max(0.1, min(self._timeout_s, self._deadline - time.monotonic()))
 
     def start(self) -> None:
-        """Take over the transactional id, which fences its previous producer and ends any open transaction.
-
-        Raises ClusterError on a timeout.
-        """
+        """Fence the transactional id's old producer and end its open transaction. Raises ClusterError on a timeout."""
         started_at = time.monotonic()
         try:
             with self._guard("take over the transactional id"):
@@ -229,7 +226,6 @@ class Transactions:
         self._producer = self._open_producer({**self._config, **overrides, **callbacks})
 
     def _replace_producer(self, reason: str) -> None:
-        """Switch to a new producer, which fences the old one's delayed requests."""
         log.info("a new producer takes over the transactional id", why=reason)
         old = [self._producer]
         self._create_producer()
@@ -282,7 +278,7 @@ class Transactions:
                 replace_producer = partial(self._replace_producer, "with a shorter timeout")
 
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
-        """Write a record into the transaction. Raises TransactionAbortedError, or the errors of `commit`."""
+        """Write a record, with any `snapshot` as a Kafka header. Raises the errors of `commit`."""
         size = len(key) + len(value or b"") + len(snapshot)
         self.record_count += 1
         self.size_bytes += size
@@ -438,6 +434,7 @@ class Transactions:
         # If no record exceeds batch.size, the topic's size limit was just lowered, and a retry may succeed.
         if error.code() in _TOO_LARGE_CODES and self._largest_record[0] > int(self._config.get("batch.size", 0)):
             raise RecordTooLargeError(*self._largest_record)
+        # No retry fixes a missing ACL or a rejected compression type.
         is_fatal = error.code() in _ACL_BY_ERROR or get_compression_hint(error)
         self._abort_and_raise(step, error.str(), error.name(), self._to_fatal_error(step, error) if is_fatal else None)
 
@@ -455,10 +452,7 @@ class Transactions:
         raise fatal_error or TransactionAbortedError(f"{step}: {reason}")
 
     def abort(self) -> None:
-        """Drop the buffered records. If a transaction is open, abort it and replace the producer.
-
-        Raises FencedError or ClusterError if that fails.
-        """
+        """Drop the buffer. Abort any open transaction and replace the producer. Raises FencedError or ClusterError."""
         was_open = self._is_open
         self._reset_transaction()
         if not was_open:

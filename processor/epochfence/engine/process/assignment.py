@@ -1,4 +1,4 @@
-"""Creates the tasks for a worker's partitions after a rebalance or an aborted transaction.
+"""Creates a worker's *tasks*, each of which decides one partition's events, after a rebalance or an abort.
 
 Restoring a partition means waiting for the previous owner's pending offsets, running recovery, and bringing
 `epoch-table` up to date. A task from before the rebalance is *reused* instead if both output topics (`decisions` and
@@ -64,8 +64,6 @@ class GroupPosition(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """A worker's partitions after a rebalance."""
-
     tasks: dict[int, PartitionTask]
     reused: set[int]
     gained: list[int]
@@ -86,7 +84,7 @@ def ends_with_last_commit(
     output_decoder: OutputDecoder,
 ) -> bool:
     """Whether the newest committed records of `decisions` and `epoch-table` are those of the task's last commit."""
-    table_seq = task.seq - task.table_backlog.decisions
+    table_seq = task.seq - task.table_backlog.decisions  # `seq` counts decisions, and the table may lag behind them
     if last_decision is None:
         return task.seq == table_seq == 0
     try:
@@ -179,7 +177,7 @@ class Restorer:
         for partition in partitions:
             tasks[partition] = self._restore_with_quota_retry(partition, positions[partition], self._should_stop)
         _trim_heap()
-        return Assignment(tasks, set(), [])
+        return Assignment(tasks, reused=set(), gained=[])
 
     def _find_reusable(self, tasks: dict[int, PartitionTask]) -> dict[int, PartitionTask]:
         """Return the tasks whose partitions no other worker has written to."""
@@ -226,16 +224,15 @@ class Restorer:
     def restore_gained(
         self, partition: int, offsets_config: dict[str, Any], serve: Callable[[], bool]
     ) -> PartitionTask:
-        """Restore a partition, calling `serve` between reads. `serve` must leave no transaction open.
+        """Restore a partition, calling `serve` between reads to run the others. It must leave no transaction open.
 
-        Raises the errors of `restore`, including Stopped if `serve` returns False or a rebalance invalidates the
-        restore.
+        Raises the errors of `restore`, including Stopped if `serve` returns False or a rebalance invalidates the work.
         """
 
         def should_stop() -> bool:
             return not serve() or self._active_restore is None
 
-        self._active_restore = _ActiveRestore(partition, {})
+        self._active_restore = _ActiveRestore(partition, output_ends={})
         try:
             position = self._wait_for_offsets_in_thread(partition, offsets_config, should_stop)
             output_ends = fetch_high_watermarks(self._admin, self._output_topics, [partition])
@@ -284,7 +281,7 @@ class Restorer:
         can raise TransactionAbortedError again.
         """
         partition = task.partition_id
-        last_decisions, last_rows = self._fetch_last_outputs([partition], lambda: False)
+        last_decisions, last_rows = self._fetch_last_outputs([partition], should_stop=lambda: False)
         if ends_with_last_commit(task, last_decisions.get(partition), last_rows.get(partition), self._output_decoder):
             return task
         self._ignore_stop_until_s = time.monotonic() + _STOP_GRACE_S

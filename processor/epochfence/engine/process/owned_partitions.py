@@ -25,7 +25,7 @@ class _Phase(Enum):
 class _PartitionState:
     phase: _Phase
     task: PartitionTask | None = None
-    has_failed_rewind: bool = False
+    has_failed_rewind: bool = False  # the consumer could not seek back to the last commit
 
 
 class OwnedPartitions:

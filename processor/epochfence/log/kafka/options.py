@@ -135,7 +135,6 @@ def user_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> d
 
 
 def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> dict[str, Any]:
-    """Configure a worker's consumer, a static member of the processor group."""
     fixed = {
         **_READ_COMMITTED,
         "group.id": f"{settings.topic_prefix}processor",
@@ -161,10 +160,7 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
 def processor_producer_config(
     settings: Settings, bootstrap: str, slot: str, topic_limit_bytes: int | None = None
 ) -> dict[str, Any]:
-    """Configure a worker's transactional producer.
-
-    `topic_limit_bytes` is the smallest max.message.bytes of its topics, if known.
-    """
+    """Configure a worker's producer. `topic_limit_bytes` is its topics' smallest max.message.bytes, if known."""
     tuned = {
         # A failed record also fails the commit, so no report for each record is needed.
         "delivery.report.only.error": True,

@@ -114,7 +114,6 @@ class EventProducer(ClientOwner):
             self._replace_if_disconnected(self._producer)
 
     def flush(self, timeout_s: float) -> None:
-        """Wait until every record is acknowledged or has failed."""
         deadline = time.monotonic() + timeout_s
         self._request_producer_id(timeout_s)
         while len(self) and (remaining_s := deadline - time.monotonic()) > 0:

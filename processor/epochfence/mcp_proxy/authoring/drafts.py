@@ -59,7 +59,6 @@ def format_header(name: str) -> str:
 
 
 def format_timeout_lines(tool: ListedTool) -> list[str]:
-    """Suggest a timeout of ten times the slowest observed call, if any were observed."""
     slowest_s = tool.observed.slowest_s
     line = f"timeout_s = {max(_MIN_TIMEOUT_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
     return [line] if tool.observed.calls else []

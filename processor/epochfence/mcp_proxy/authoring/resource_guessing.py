@@ -23,13 +23,13 @@ _FILE_WORDS: Final = frozenset(["dir", "directory", "file", "filename", "filepat
 def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
     """Return the argument paths that identify what the undo would change.
 
-    If no argument does, return the last word of the tool's name, which locks all objects of that kind.
+    If no argument does, return a *literal*: the last word of the tool's name, which locks all objects of that kind.
     """
     # A single new object has no id before the call. Only list items that the caller names can be locked.
     if guess.uses_result:
         paths = [path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)]
         return [path for path in paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
-    # A move changes both its source and its destination.
+    # A tool that undoes itself without the old state (`$.before`) is a move, which changes source and destination.
     if guess.tool == tool.name and not uses_root(guess.arguments, "before"):
         return [join_path("$.arguments", name) for name in find_move_parameters(tool) or ()]
     undo_arguments = guess.arguments or {}
@@ -92,4 +92,4 @@ def _guess_kind(path: str, tool: ListedTool) -> str:
     nouns = [word for word in words if word not in IDENTIFIER_PARAMETERS]
     if nouns:
         return "_".join(nouns)
-    return tool.subject if tool.subject and words[-1] != "key" else "key"
+    return tool.subject if tool.subject and words[-1] != "key" else "key"  # `subject`: the noun in the tool's name

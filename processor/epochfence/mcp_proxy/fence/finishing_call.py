@@ -2,7 +2,7 @@
 
 The call stays open in the log until the server responds. A *repeat* is an identical later call, typically the client's
 retry, which waits for this call's result instead of running. A cancelled call may never get a response, so a timer
-applies the rules in `cancellations` to it.
+applies the rules in `cancellations` to it. The inherited `reply` future holds the client's response, or None for none.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class FinishingCall(ProxiedCall):
         super().__init__(session, request, line, tool, server)
         self.settle_s = get_settle_s(server, tool)
         self._is_blocking = is_blocking
-        self.ticket = ticket
+        self.ticket = ticket  # its position in the queue that keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
         """A hook that receives the call id once the call is open. If it replies to the client, nothing is sent."""
@@ -70,7 +70,7 @@ class FinishingCall(ProxiedCall):
     def digests(self) -> list[str]:
         """The digests that identify an identical call. The first is stored, so it uses scrypt if it covers a secret."""
         digest = hash_call(self.name, self.arguments)
-        has_secrets = self.secrets.arguments != self.arguments
+        has_secrets = self.secrets.arguments != self.arguments  # masking changed them
         return [scrypt_digest(self.server.name, digest), digest] if has_secrets else [digest]
 
     @cached_property
@@ -82,7 +82,7 @@ class FinishingCall(ProxiedCall):
             self.received_at_s,
             digest=self.digests[0],
             environment=self.session.account.environment,
-            lasting=self.session.account.stable_name,
+            lasting=self.session.account.stable_name,  # identifies the account across token rotation
             timeout_ms=int(self.tool.timeout_s * 1000),
             client=ref(self.session),
         )
@@ -114,7 +114,7 @@ class FinishingCall(ProxiedCall):
         # Disable the runtime's retries: only the model may resend a request.
         self.runtime_call.detach_finishing_call()
         self.delivery.call_id = run.call_id
-        self.delivery.arguments = self.bodies[0]
+        self.delivery.arguments = self.bodies[0]  # as encoded for the log
         self.started.set_result(None)
         token = self.meta.get("progressToken")
         if is_valid_id(token):
@@ -187,6 +187,7 @@ class FinishingCall(ProxiedCall):
         if not self.session.presence.is_reading(self.request["id"]):
             return True
         is_same_client = later_call.session is self.session and not self.session.is_shared
+        # Calls from one model turn arrive within this window, so a later one suggests that the model has moved on.
         return is_same_client and later_call.received_at_s - self.received_at_s >= TURN_WINDOW_S
 
     def cancel(self, cancellation: RpcMessage | None) -> None:

@@ -24,7 +24,7 @@ _POLL_INTERVAL_S = 1.0
 
 
 class UndoableCall(ProxiedCall):
-    """`get_runtime` is a function, because a request can arrive before the log is connected."""
+    """`line` is the raw `request`. `get_runtime` is lazy, because a request can arrive before the log is connected."""
 
     def __init__(
         self,
@@ -119,8 +119,8 @@ class UndoableCall(ProxiedCall):
             return
         self.is_cancelled = True
         if not self.reply.done():
-            self.reply.set_result(None)
-        if self.run is not None:
+            self.reply.set_result(None)  # send the client nothing
+        if self.run is not None:  # the request was sent
             self._get_runtime().give_up(self.run.call_id)
 
     def send_reply(self, reply: bytes | str) -> None:

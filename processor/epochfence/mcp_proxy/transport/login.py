@@ -27,7 +27,7 @@ with extra("mcp-http"):
 
 def _create_auth_from_environment(server: ServerConfig) -> UserAuth:
     """Create the OAuth client, expanding `${NAME}` in the client secret from this process's environment."""
-    return create_user_auth(server, resolve_client_secret(server, Handshake(dict(os.environ), ".")))
+    return create_user_auth(server, resolve_client_secret(server, Handshake(dict(os.environ), directory=".")))
 
 
 def resolve_login_target(target: str) -> ServerConfig:

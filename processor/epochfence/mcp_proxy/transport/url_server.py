@@ -6,7 +6,8 @@ from two rejections itself, retrying a request at most once:
 - The server has lost the session: open a new one (see `UrlServer`).
 - `Mcp-Param-*` headers are missing: fetch the tool schemas, which say what arguments to mirror as headers.
 
-Requires `epochfence[mcp-http]`.
+Other failures become a `TransportFault`: REFUSED if the request did not run, and LOST if it may have. Requires
+`epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -71,10 +72,7 @@ class _IncomingItem(NamedTuple):
 
 
 class _UrlSession:
-    """One MCP session with the upstream server.
-
-    It runs in its own task, because the SDK's transport context must be entered and exited in the same task.
-    """
+    """One MCP session. It has its own task, because the SDK's transport must be entered and exited in the same one."""
 
     def __init__(self, url: str, credentials: HttpCredentials, incoming: "asyncio.Queue[_IncomingItem]") -> None:
         self._url = url
@@ -110,7 +108,7 @@ class _UrlSession:
         finally:
             self._started.set()
             if not self._close_requested.is_set():
-                self._incoming.put_nowait(_IncomingItem(self, None))
+                self._incoming.put_nowait(_IncomingItem(self, message=None))
 
     async def _enqueue_messages(self, incoming: Any) -> None:
         async for received in incoming:
@@ -231,7 +229,6 @@ class UrlServer:
         self._incoming.put_nowait(_IncomingItem(self._sessions[-1], response))
 
     async def _send(self, message: Any) -> None:
-        """Send a message on the current session, with the headers that MCP requires."""
         headers = None if _is_initialize(message) else self._build_headers(message)
         await self._sessions[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
@@ -270,7 +267,6 @@ class UrlServer:
         return has_queued_request or any(session.open_requests for session in self._sessions)
 
     def _fail_session(self, session: _UrlSession) -> list[Any]:
-        """Remove a closed session, and return an error response for each request still open on it."""
         ids = [exchange.request.id for exchange in session.open_requests.pop_all()]
         if session in self._sessions:
             self._sessions.remove(session)
@@ -279,10 +275,7 @@ class UrlServer:
     async def _handle_server_message(
         self, session: _UrlSession, received: SessionMessage, related_exchange: HttpExchange | None
     ) -> list[Any]:
-        """Process a server message and return the messages to send to the client.
-
-        The list is empty if the request will be retried or was internal to this class.
-        """
+        """Return the messages to send to the client: none if the request will be retried or was internal."""
         message = received.message
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
             if self._tag_log_messages and related_exchange is not None and message.method == "notifications/message":
@@ -364,7 +357,6 @@ class UrlServer:
                 self._parameter_headers[tool["name"]] = x_mcp_header_map(tool.get("inputSchema"))
 
     async def _retry_in_new_session(self, session: _UrlSession, request: JSONRPCRequest) -> None:
-        """Retry a request that failed with "session not found", renewing the session if necessary."""
         self._retried_ids.add(str(request.id))
         if self._is_session_valid and session is not self._sessions[-1]:  # the session was renewed for another request
             await self._send(request)
@@ -375,7 +367,6 @@ class UrlServer:
             await self._renew_session()
 
     async def _renew_session(self) -> None:
-        """Open a new session and replay the client's `initialize` on it."""
         assert self._initialize_request is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
         session = _UrlSession(self._url, self._credentials, self._incoming)
@@ -386,7 +377,6 @@ class UrlServer:
         await self._send(self._initialize_request.model_copy(update={"id": _REINITIALIZE_ID}))
 
     def _time_out_renewal(self, session: _UrlSession) -> None:
-        """Fail the replayed `initialize` if it is still pending."""
         if session.open_requests.pop(_REINITIALIZE_ID) is not None:
             error = build_fault_error(_REINITIALIZE_ID, TransportFault.REFUSED, "the server does not begin a session")
             self._incoming.put_nowait(_IncomingItem(session, SessionMessage(JSONRPCError.model_validate(error))))
@@ -414,11 +404,10 @@ class UrlServer:
         """Make `lines` stop once all requests have completed."""
         self._is_input_closed = True
         if not self._has_open_requests:
-            self._incoming.put_nowait(_IncomingItem(None, None))
+            self._incoming.put_nowait(_IncomingItem(session=None, message=None))
 
     async def close(self) -> None:
-        """Stop `lines` and close all sessions."""
-        self._incoming.put_nowait(_IncomingItem(None, None))
+        self._incoming.put_nowait(_IncomingItem(session=None, message=None))
         await asyncio.gather(*(session.close() for session in self._sessions), *self._close_tasks)
 
 
@@ -446,13 +435,11 @@ def _is_initialize(message: Any) -> TypeGuard[JSONRPCRequest]:
 
 
 def _is_header_mismatch(request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> bool:
-    """Return whether a tool call was rejected because its `Mcp-Param-*` headers do not match its arguments."""
     is_mismatch = isinstance(response, JSONRPCError) and response.error.code == HEADER_MISMATCH
     return is_mismatch and request.method == "tools/call"
 
 
 def _build_not_sent_error(request: JSONRPCRequest, renewal_error: JSONRPCError) -> RpcMessage:
-    """Build the error for a queued request that was not sent because session renewal failed."""
     error = renewal_error.model_dump(mode="json", exclude_unset=True)
     if rpc.get_transport_fault(error) is TransportFault.SIGN_IN:
         return {**error, "id": request.id}

@@ -1,7 +1,7 @@
-"""The probe's scenarios: orderings of call, undo and lookup that the fence can produce in production.
+"""The probe tests a user's tool on its backend, with the orderings of call, undo and lookup that production can have.
 
-States are compared only within a scenario, so generated ids do not matter. A passing scenario restores the backend if
-the tool has an undo; a tool without one leaves a single effect behind.
+The user's `observe` reads the backend's state. States are compared only within a scenario, so generated ids do not
+matter. A passing scenario restores the backend if the tool has an undo; a tool without one leaves one effect behind.
 - lookup: the user's function that searches the backend for a call's effect.
 - settle: how long after its timeout a request can still land.
 - sibling: a second, independent call with equal arguments, or with another key if the tool has `key=`.
