@@ -52,7 +52,7 @@ with extra("fastmcp"):
     from fastmcp.tools import ToolResult
     from mcp.types import CallToolRequestParams
 
-if TYPE_CHECKING or not IS_VERSION_1:
+if TYPE_CHECKING or not IS_VERSION_1:  # the version of the `mcp` package
     from fastmcp.tools.base import InputRequiredToolResult
     from fastmcp.utilities.tasks import TASKS_EXTENSION_ID
 
@@ -73,7 +73,7 @@ else:
 class _ServedCall:
     """A call in progress. `nested_counts` counts, by digest, the calls that its tool made through the server."""
 
-    request_handle: object
+    request_handle: object  # unique to the client's request
     server: object
     call: ModelCall
     is_nested: bool
@@ -149,16 +149,14 @@ _SITE_BY_DELIVERY: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDicti
 
 
 def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
-    """Supply the call site (the source of call identities) in a background worker, where middleware does not run.
-
-    It is based on the task id, which is stable across redeliveries and requests for input.
-    """
+    """Supply the call site (the source of call identities) in a background worker, where middleware does not run."""
     tasks = sys.modules.get(_TASK_CONTEXT_MODULE)
     if tasks is None or (task := tasks.get_task_context()) is None:
         return None
     delivery = sys.modules["docket.dependencies"].current_execution.get()
-    identity = CallIdentity("mcp task", task.task_id, "task")
-    call = ModelCall(lambda: identity, "", asks=(InputRequiredResult,), conversation=lambda: None)
+    # The task id is stable across redeliveries and requests for input.
+    identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
+    call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
     return _SITE_BY_DELIVERY.setdefault(delivery, call_sites.create_model_call_site(fence, call))
 
 
@@ -185,6 +183,6 @@ def _to_nested_call(parent: _ServedCall, server: object, call: ModelCall, has_id
     is_forwarded = server is not parent.server and not occurrence and _is_forwarded_to_mount(call, parent.call)
     if is_forwarded and not parent.is_nested:
         return call
-    identity = CallIdentity(parent.call.identity().call_id, digest, "inside", occurrence)
+    identity = CallIdentity(parent.call.identity().call_id, step=digest, tool_call_id="inside", ordinal=occurrence)
     legacy_identities = [call.identity()] if has_idempotency_key and not occurrence else []
     return replace(call, identity=lambda: identity, earlier=lambda: legacy_identities)

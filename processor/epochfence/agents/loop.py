@@ -64,7 +64,7 @@ class _ReplyContext(NamedTuple):
     response_id: str
     messages: list[Any]
     turn: Turn | None
-    step: str
+    step: str  # identifies the reply, and is part of its calls' ids
 
 
 class ToolLoop:
@@ -155,7 +155,7 @@ class ToolLoop:
     def _build_history(self, *, for_rewind: bool = False) -> History:
         """With `for_rewind`, ignore the bookmark, because the application may have truncated the messages."""
         messages = self._format.wrap_all(self._messages)
-        tool_by_id: dict[str, str] = {}
+        tool_by_id: dict[str, str] = {}  # by tool_call_id, which a result message has in `answers`
         # Fallback for tool names, in case the provider stores the calls server-side.
         executed_tool_by_id = dict(self._returned_results.keys())  # the keys are (tool_call_id, tool name) pairs
         result_counts: Counter[tuple[str, str]] = Counter()
@@ -171,22 +171,25 @@ class ToolLoop:
             self._conversation,
             None if for_rewind else self._bookmark,
             answered=list(result_counts.elements()),
+            # Notices that already appear in these texts are not repeated.
             said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             tool_call_ids=tool_by_id,
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             tools=self._tools,
             unanswered=ordering.find_unanswered_calls(messages),
-            keeps_ids=False,
+            keeps_ids=False,  # restored calls get new tool_call_ids
             turn=self._find_turn(messages),
-            inserts_earlier_calls=True,
+            inserts_earlier_calls=True,  # calls of earlier turns are restored too
             has_answer=partial(self._has_result, messages),
             messages=messages,
             answers_to=None if self._has_restored else partial(_list_results, messages),
-            begins_run=not self._has_restored,
-            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
+            begins_run=not self._has_restored,  # this is the loop's first model request
+            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),  # e.g. a user's denial
         )
 
     def _has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
+        """Return whether the messages already contain the result that restoring `call` would add."""
+
         def normalize(content: Any) -> Any:
             if isinstance(content, str):
                 return rules.without_notes(content).strip()
@@ -195,7 +198,7 @@ class ToolLoop:
             return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
 
         results = _list_results(messages, call.tool_call_id)
-        if not call.is_direct or not results:
+        if not call.is_direct or not results:  # direct: made by the model, not inside another tool
             return False
         restored = normalize(self._render_restored_result(call, Restored()))
         return all(normalize(result) == restored for result in results)
@@ -217,7 +220,7 @@ class ToolLoop:
         bridge = build_text_item("assistant", rules.BRIDGE)
         if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
-        if additions.note:
+        if additions.note:  # notices: text that tells the model what became of its calls
             added.append(build_text_item("user", additions.note))
         for call in additions.calls:
             added.append(message_format.build_call(AskedCall(call.tool_call_id, call.name, call.arguments)))
@@ -234,7 +237,7 @@ class ToolLoop:
             return self._render(call.name, call.answer)
         except Exception as error:  # noqa: BLE001 - `render` is application code
             restoring.warn_hook_failed(call, error)
-            return additions.left_out(call)
+            return additions.left_out(call)  # describes the call without its result
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
@@ -248,7 +251,7 @@ class ToolLoop:
             try:
                 call, function = self._prepare_call(name, arguments, response_id, tool_call_id)
                 return self._render(name, await self._fence.around(call, partial(_run_tool, name, function)))
-            except NotDone as error:
+            except NotDone as error:  # its text is written for the model
                 return str(error)
 
     def call_blocking(
@@ -284,7 +287,7 @@ class ToolLoop:
             raise build_no_effect_error(name, None, f"there is no such tool. The tools are: {', '.join(self._tools)}")
         raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
         if raw_arguments is None:
-            raise build_no_effect_error(name, None, "its arguments are not a JSON object")
+            raise build_no_effect_error(name, outcome=None, message="its arguments are not a JSON object")
         try:
             values = validate_arguments(function, raw_arguments, validate=self._validate)
         except InvalidArgumentsError as error:
@@ -297,6 +300,7 @@ class ToolLoop:
             arguments=raw_arguments,
             tool=self._fence.tool_of(function),
             turn=lambda: reply.turn,
+            # An older release derived the deduplication key from the unconverted arguments.
             was_unconverted=any(values[key] is not raw_arguments[key] for key in raw_arguments),
             exclusive_run=self._exclusive_run,
         )
@@ -325,6 +329,7 @@ class ToolLoop:
             turn_hash = hash_turn_id(self._conversation, self._turn_ids.turn)
             return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
         texts = None if turn is None else turn.texts()
+        # Without turn ids, a digest of the user's messages identifies the turn.
         key = None if texts is None else texts.trim_to_base().with_salt(self._conversation).request.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 

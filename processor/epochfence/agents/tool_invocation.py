@@ -47,11 +47,11 @@ class ToolInvocation:
         self._bridge = bridge
         self.tool = tool
         self.arguments = arguments
-        self.site = site
+        self.site = site  # where the call is made: the model's tool calls and fenced calls that enclose it
         self._waiter_tracker = waiter_tracker
         model_calls = () if site is None else site.model_calls
         self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
-        self._run: Run | None = None
+        self._run: Run | None = None  # the runtime's state of the call, set by the first attempt
         self.return_value: Any = UNSET
         self.error: BaseException | None = None
         self.success_payload: bytes | None = None
@@ -94,7 +94,7 @@ class ToolInvocation:
             self._waiter_tracker.snapshot()
         self._run = call.run
         for value in self.arguments.unlogged_values:
-            for run in call.run.chain:
+            for run in call.run.chain:  # this call and its ancestors
                 run.unlogged_arguments[id(value)] = value
         return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_later_run)
 
@@ -127,14 +127,13 @@ class ToolInvocation:
             raise
 
     def build_refusal(self, error: BaseException) -> NoEffect:
-        """Build the NoEffect that logs `error` as a definite failure."""
         self.withhold_sensitive_message(error)
         logs_messages = should_record_messages(self._bridge.runtime.log.connection)
         unlogged = self._collect_unlogged_values()
         return NoEffect(serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, clients=unlogged))
 
     def _serialize_return_value(self, value: Any, *, was_awaitable: bool = False) -> bytes:
-        """Return the success payload. Raises NoEffect if the value is an interrupt or matches `refused`."""
+        """Return the success payload. Raises NoEffect if the value is an interrupt or a declared refusal."""
         try:
             require_has_run(self.tool.function, value)
         except UsageError as error:
@@ -145,7 +144,7 @@ class ToolInvocation:
         self.success_payload = None
         if isinstance(value, self.interrupt_types):
             raise NoEffect({"asks": True})
-        codec = self.tool.forms["return"]
+        codec = self.tool.forms["return"]  # based on the return annotation
         stored, payload = serialize_result(codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
@@ -169,7 +168,7 @@ class ToolInvocation:
     def withhold_sensitive_message(self, error: BaseException) -> None:
         """Keep the error's message out of the log if this call, a parent or a nested call has unlogged values."""
         if unlogged := self._collect_unlogged_values():
-            withhold_message(error, only_clients=all(map(is_client, unlogged)))
+            withhold_message(error, only_clients=all(map(is_client, unlogged)))  # client: an SDK object, not data
 
     def mask(self, text: str) -> str:
         """Redact the unlogged values of this call, its parents and its nested calls, including partial matches."""
@@ -183,5 +182,5 @@ class ToolInvocation:
 
 def _require_not_aborted(call: RunningCall) -> None:
     """Check again just before the tool starts, since the caller's event loop may have been blocked for a while."""
-    if call.run.is_obsolete:
+    if call.run.is_obsolete:  # too late to start
         raise NoEffect(NOT_STARTED_PAYLOAD)

@@ -102,7 +102,7 @@ class ErasedLogView:
         offsets = dict[str, int]()
         reader = create_decision_reader(self._source, partition)
         for run in reader.read_runs(Bounds(earliest, fetch_offset_for_time(history, topic, before_ms))):
-            last = run.decisions[-1]
+            last = run.decisions[-1]  # a run is one transaction's decisions, and is sealed if they are valid
             if run.is_sealed and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
                 offsets = {position.topic: position.next_offset for position in last.decision.checkpoint.inputs}
                 offsets[topic] = last.offset + 1

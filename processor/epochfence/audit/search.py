@@ -77,6 +77,7 @@ def find_calls(
             candidates = index.find_newest_matches(limit, whole_word=whole_word)
         else:
             # No text, or too many matches to read: index the state of every call, and filter in SQL.
+            # `whole_word=None` ignores the text.
             for partition in log.partitions:
                 for decided in read_decisions(log, partition, TimeRange(within.since_ms) if text else within):
                     index.add(decided.decision)
@@ -88,7 +89,7 @@ def find_calls(
     summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
     if not summaries and call_filter.tool is not None:
         require_known_tool(call_filter.tool, read_tool_names(log))
-    total = len(summaries) if len(candidates) == count else count
+    total = len(summaries) if len(candidates) == count else count  # exact if every match was read
     return SearchResult(summaries[-limit:], total, match_count - whole_word_count if whole_word else 0)
 
 
@@ -183,7 +184,7 @@ def _get_searchable_fields(event: Event) -> list[bytes]:
 
 
 def read_tool_names(log: Archive) -> set[str]:
-    topic = log.facts.input_topics[0]
+    topic = log.facts.input_topics[0]  # tool-calls
     decode = build_event_decoders(log.lookup)[0]
     tools = set[str]()
     for partition in log.partitions:
@@ -196,7 +197,6 @@ def read_tool_names(log: Archive) -> set[str]:
 
 
 def require_known_tool(name: str, tools: Collection[str]) -> None:
-    """Raise UsageError, suggesting similar names, unless `name` matches one of `tools`."""
     if any(matches_tool_name(tool, name) for tool in tools):
         return
     short_name = short_tool_name(name).lower()

@@ -57,13 +57,11 @@ def _query_java_version(java: str) -> int:
 
 
 def jars_are_resolved(jar_directory: Path, custom_pom: bytes | None = None) -> bool:
-    """Return whether all jars of the POM have already been downloaded."""
     marker = _marker_file(jar_directory)
     return marker.is_file() and marker.read_text() == _hash_pom(custom_pom)
 
 
 def find_maven() -> str:
-    """Return the path of `mvn`, or raise UsageError."""
     maven = shutil.which("mvn")
     if maven is None:
         raise UsageError(f"Maven (mvn) resolves the local broker's jars, and there is none: {INSTALL_MAVEN_HINT}")

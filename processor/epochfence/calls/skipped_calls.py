@@ -62,7 +62,6 @@ class SkippedCalls:
         return [call_id for call_id, opened_ms in history.opened_ms_by_id.items() if opened_ms > since_ms]
 
     def apply(self, committed: CommittedDecision) -> None:
-        """Update the cache with a live decision, or discard the cache if it has expired."""
         if not self._history_by_target:
             return
         is_idle = self._search_task is None and not self._pending_queries
@@ -72,7 +71,6 @@ class SkippedCalls:
             self._record_opening(committed)
 
     async def close(self) -> None:
-        """Cancel a running search."""
         await cancel_and_wait([] if self._search_task is None else [self._search_task])
 
     def _is_cached(self, target: Target, since_ms: int) -> bool:
@@ -94,7 +92,6 @@ class SkippedCalls:
             search.exception()
 
     async def _search_log(self) -> None:
-        """Run both scans for the pending queries."""
         uncached = [query for query in self._pending_queries if not self._is_cached(*query)]
         if not uncached:
             return
@@ -107,7 +104,7 @@ class SkippedCalls:
         async for committed in self._read_to_end(start_offsets):
             decision = committed.decision
             if decision.verdict is not Verdict.OPEN and (target := self._get_dispatch_target(decision)):
-                targets.add(target)
+                targets.add(target)  # a dispatch after the opening one: the call was aborted
         # Register the targets before the second scan, so that no decision falls between the scan and `apply`.
         histories = [self._history_by_target.setdefault(target, _TargetHistory()) for target in targets]
         async for committed in self._read_to_end(start_offsets):

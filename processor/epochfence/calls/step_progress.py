@@ -32,7 +32,7 @@ async def has_later_effect(log: CallLog, failed: OpenedState, identity: Identity
     for call_id in await _read_later_call_ids(ledger, head, failed_call, identity.step):
         state = await log.fetch_state(call_id)
         if isinstance(state, Cancelled | None) or not await log.may_have_effect(call_id):
-            continue
+            continue  # Cancelled means that the call never opened
         call = await log.fetch_tool_call(call_id, state.incarnation)
         if call.occurred_at_ms >= failed_call.occurred_at_ms and call.labels.get(CONVERSATION_LABEL) == label:
             return True
@@ -42,10 +42,7 @@ async def has_later_effect(log: CallLog, failed: OpenedState, identity: Identity
 async def _read_later_call_ids(
     ledger: TypedLedger[ConversationEntry], head: LedgerHead, failed_call: ToolCall, step: str
 ) -> list[str]:
-    """Return the ids of the calls that `step` first requested after `failed_call`.
-
-    The list is empty if another step opened `failed_call` and this one only repeated its key.
-    """
+    """Return the ids of the calls that `step` first requested after `failed_call`."""
     requests: list[CallRequested] = []
     async for record in ledger.iter_newest_first(head):
         if record.at_ms < failed_call.occurred_at_ms - _MAX_CLOCK_SKEW_MS:
@@ -54,7 +51,7 @@ async def _read_later_call_ids(
             requests.append(record.entry)
     requests.reverse()
     opening_step = next((request.step for request in requests if request.call_id == failed_call.call_id), None)
-    if opening_step != step:
+    if opening_step != step:  # another step opened the call, and this one only repeated its key
         return []
     ordered_ids = list(dict.fromkeys(request.call_id for request in requests if request.step == step))
     return ordered_ids[ordered_ids.index(failed_call.call_id) + 1 :]

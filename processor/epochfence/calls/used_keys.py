@@ -26,9 +26,9 @@ UNDO_REFUSAL_REASON = "an expired call had the same key and UUID, and the undo c
 async def record_start(call_log: CallLog, call_ref: CallRef) -> bool:
     """Record that the tool is about to start. Return whether an expired call with this id may have an effect."""
     ledger = call_log.ledger(ledgers.key_use(call_ref.call_id))
-    key_use = KeyUse(call_ref.incarnation)
+    key_use = KeyUse(call_ref.incarnation)  # the incarnation tells apart calls that share an id
     head = await ledger.append(key_use, expect=0, keep_ms=RETENTION_MS)
-    if head is None or head.accepted:
+    if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
         return False
     newest = await ledger.read_newest_record(head)
     if newest is not None and newest.entry.is_used_by_other_call(call_ref):
@@ -59,7 +59,7 @@ async def record_no_effect(call_log: CallLog, call_ref: CallRef) -> None:
     with suppress(ClusterError):
         newest = await ledger.read_newest_record(await ledger.fetch_head())
         if newest is not None and newest.entry.incarnation == call_ref.incarnation:
-            await ledger.append(KeyUse(None), expect=newest.number, keep_ms=RETENTION_MS)
+            await ledger.append(KeyUse(incarnation=None), expect=newest.number, keep_ms=RETENTION_MS)
 
 
 async def has_earlier_effect(call_log: CallLog, call_ref: CallRef) -> bool:
@@ -72,7 +72,7 @@ async def forward_idempotency_key(call_log: CallLog, refused_ref: CallRef, next_
     """Pass a refused run's idempotency key to the next run, if an expired call may have an effect under it."""
     key_use = await call_log.ledger(ledgers.key_use(refused_ref.call_id)).fetch_newest_entry()
     if key_use is not None and key_use.is_used_by_other_call(refused_ref):
-        inherited = KeyUse(None, key_use.inherited_key or refused_ref.call_id)
+        inherited = KeyUse(incarnation=None, inherited_key=key_use.inherited_key or refused_ref.call_id)
         await call_log.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=RETENTION_MS)
 
 

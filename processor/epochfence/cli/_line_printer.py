@@ -42,8 +42,6 @@ class Cell(NamedTuple):
 
 
 class LinePrinter:
-    """Prints to standard output, line by line."""
-
     def __init__(self) -> None:
         # Disable markup so that "[red]" in a call id is printed literally.
         self._console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)

@@ -130,11 +130,10 @@ def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) 
     # Imported lazily: it loads the audit package, which only --tool and --since need.
     from epochfence.cli._log_options import require_tool
 
-    require_tool(tool, (), bootstrap_servers, prefix)
+    require_tool(tool, known_tools=(), bootstrap_servers=bootstrap_servers, prefix=prefix)
 
 
 def _fetch_start_offsets(since: str | None, bootstrap_servers: str | None, prefix: str | None) -> dict[int, int]:
-    """Return each partition's first offset at or after --since."""
     if since is None:
         return {}
     from epochfence.audit.time_ranges import fetch_offset_for_time
@@ -215,9 +214,9 @@ def build_decision_row(committed: CommittedDecision) -> list[Cell]:
 
 def format_decision_warnings(decision: Decision) -> str:
     warnings = []
-    if decision.orphaned_effect:
+    if decision.orphaned_effect:  # a rejected result may have had an effect
         warnings.append(describe_orphan(decision.outcome))
-    if decision.unsettled:
+    if decision.unsettled:  # such an effect has yet to be undone
         warnings.append("the call is unsettled")
     return "; ".join(warnings)
 
@@ -242,7 +241,6 @@ def _build_status_cell(decision: Decision) -> Cell:
 
 
 def _format_dispatch(decision: Decision) -> str:
-    """Describe the dispatch, or else the size of the committed payload."""
     dispatch = decision.dispatch
     if dispatch is not None:
         return f"{dispatch.action}#{dispatch.attempt} {format_body_size(dispatch.arguments)}"

@@ -1,8 +1,8 @@
-"""The consumer loop shared by the gateway and the compensator.
+"""The consumer loop shared by the gateway, which runs tools, and the compensator, which runs their undos.
 
 A *dispatch* is a command inside a decision: run this tool, or undo this call. It stays *open* until a later decision
 ends it, for example by fencing its epoch. Three tasks run concurrently: one reads decisions, one starts a handler for
-each open dispatch, and one saves the read positions to the subclass's journal.
+each open dispatch, and one saves the read positions to the subclass's *journal*, which survives restarts.
 
 Correctness depends on this ordering:
 
@@ -54,10 +54,7 @@ _RECENT_DISPATCH_MS = 250
 
 
 class DispatchLoop(ABC):
-    """The loop of a gateway or a compensator.
-
-    Use it as an async context manager, or `run` it until `stop` is called.
-    """
+    """The loop of a gateway or a compensator. Use it with `async with`, or `run` it until `stop` is called."""
 
     one_at_a_time_of_a_call = False
     """Whether handlers for the same call must run sequentially."""
@@ -83,14 +80,12 @@ class DispatchLoop(ABC):
         self._dispatches = OpenDispatches(wanted)
         self._queue: list[QueuedDispatch] = []
         """A heap of dispatches, ordered by earliest start time."""
-        self._due = DueDispatches(concurrency, concurrency_per_tool)
+        self._due = DueDispatches(concurrency, concurrency_per_tool)  # ready, but waiting for a slot
         self._enqueue_count = 0
         self._timer: asyncio.TimerHandle | None = None
-        """Wakes the loop when the first dispatch in the queue may start."""
         self._deferred_by_call: dict[str, QueuedDispatch] = {}
         """call_id -> dispatch that waits for the call's running handler to finish."""
-        self._running: dict[asyncio.Task[None], str] = {}
-        """Handler task -> call_id."""
+        self._running: dict[asyncio.Task[None], str] = {}  # handler task -> call_id
         self._background_tasks: set[asyncio.Task[None]] = set()
         """Tasks exempt from `concurrency`, such as resends."""
         self._wake = asyncio.Event()
@@ -102,15 +97,14 @@ class DispatchLoop(ABC):
         self._allowed_call_ids: frozenset[str] | None = None
         """During shutdown, the only calls that may still start. None allows all."""
         self._caught_up = False
-        self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)
+        self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)  # implements `until_current`
         self.has_skipped = False
         """Whether the reader skipped old decisions, by resuming from a journal or a snapshot."""
         self._grace_ms = GRACE_MS
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
         self._run_task: asyncio.Task[None] | None = None
-        self._block_task: asyncio.Task[Any] | None = None
-        """The task that runs the `async with` block."""
+        self._block_task: asyncio.Task[Any] | None = None  # runs the `async with` block
         self._is_exiting = False
         self._has_cancelled_block = False
         self._last_save_succeeded = True
@@ -253,7 +247,6 @@ class DispatchLoop(ABC):
             await self._changed.wait()
 
     async def _wait_for_running(self, deadline_s: float) -> None:
-        """Wait for handlers and background tasks, until the deadline or a failure."""
         loop = asyncio.get_running_loop()
         while running := [*self._running, *self._background_tasks]:
             if loop.time() >= deadline_s or self._failure is not None:
@@ -296,7 +289,7 @@ class DispatchLoop(ABC):
                     positions |= batch.next_offsets
                 self.has_skipped |= is_first and any(positions.values())
                 is_first = False
-                self._barrier.advance(Batch([], positions, caught_up=False))
+                self._barrier.advance(Batch([], positions, caught_up=False))  # report the starting positions
                 async for batch in self._read_batches(positions):
                     await self._apply_batch(batch)
                     positions |= batch.next_offsets
@@ -347,7 +340,6 @@ class DispatchLoop(ABC):
             self._on_decision(committed)
 
     def _on_batch_applied(self, batch: Batch) -> None:
-        """Advance the positions past the batch, and wake the waiting tasks."""
         self._dispatches.advance(batch.next_offsets)
         self._barrier.advance(batch)
         if self._dispatches.has_new or self._queue or batch.caught_up != self._caught_up:
@@ -388,7 +380,7 @@ class DispatchLoop(ABC):
             self._due.keep_only(self._is_open)
 
     def _is_open(self, queued: QueuedDispatch) -> bool:
-        return self._dispatches.get(queued.call_id, queued.token) is not None
+        return self._dispatches.get(queued.call_id, queued.token) is not None  # the token names the call's epoch
 
     def _enqueue(self, dispatch: OpenDispatch) -> None:
         self._enqueue_count += 1
@@ -405,7 +397,6 @@ class DispatchLoop(ABC):
             self._wake_at(self._queue[0].not_before_s)
 
     def _pop_due(self) -> OpenDispatch | None:
-        """Pop the next dispatch that can start now."""
         while (queued := self._due.pop()) is not None:
             open_dispatch = self._dispatches.get(queued.call_id, queued.token)
             is_allowed = self._allowed_call_ids is None or queued.call_id in self._allowed_call_ids
@@ -454,7 +445,6 @@ class DispatchLoop(ABC):
         await self._handle_dispatch(open_dispatch)
 
     def _free_slot(self, tool: str, task: "asyncio.Task[None]") -> None:
-        """Release a finished handler's slot, and requeue its call's deferred dispatch, if any."""
         self._due.release_slot(tool)
         call_id = self._running.pop(task)
         queued = self._deferred_by_call.pop(call_id, None)
@@ -474,10 +464,7 @@ class DispatchLoop(ABC):
         return dispatch
 
     def _deadline_s(self, open_dispatch: OpenDispatch) -> float:
-        """Return the dispatch's deadline on the event loop's clock.
-
-        The elapsed time compares the local clock with the broker's, so it is clamped against clock skew.
-        """
+        """Return the deadline on the event loop's clock, clamped against skew between the local and broker clocks."""
         elapsed_ms = min(max(self._connection.now_ms() - open_dispatch.decided_at_ms, 0), open_dispatch.timeout_ms)
         return asyncio.get_running_loop().time() + (open_dispatch.timeout_ms - elapsed_ms) / 1000
 

@@ -94,7 +94,6 @@ class PartitionProgress(Generic[Record]):
             self.position = max(self.position, fetch_position)
 
     def pop_offset_to_commit(self) -> int | None:
-        """Return the position if it has advanced since the last call, otherwise None."""
         if self.position == self._last_commit:
             return None
         self._last_commit = self.position

@@ -89,7 +89,7 @@ ToolFunction = Callable[[ToolRun], Awaitable[Body]] | Callable[[ToolRun], Body]
 
 
 class FunctionOutcome(NamedTuple):
-    """What to report to the log. `reason` explains an unknown outcome, in the format of `round_trip.new_id`."""
+    """What to report to the log. `reason` explains an unknown outcome: a code, then optionally a line of detail."""
 
     outcome: Outcome
     payload: bytes | None
@@ -103,10 +103,7 @@ async def run_tool(
     include_messages: bool = False,
     no_effect: NoEffectDeclaration | None = None,
 ) -> FunctionOutcome:
-    """Run a tool and classify its outcome. Raises only CancelledError.
-
-    `include_messages` adds the error message to the reason.
-    """
+    """Run a tool and classify its outcome. `include_messages` stores error messages. Raises only CancelledError."""
     result = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
     matches_no_effect = result.error is not None and no_effect is not None and no_effect.covers(result.error)
     is_declared = matches_no_effect or isinstance(result.error, NoEffect)
@@ -238,7 +235,6 @@ class LoopBoundFunction:
         return self.loop.is_closed()
 
     async def __call__(self, argument: Any) -> Body:
-        """Run the function. Raises its errors."""
         coroutine = run_and_capture(self.function, argument)
         try:
             future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
@@ -280,10 +276,7 @@ def _is_task_termination(task: "asyncio.Task[Any] | None", error: BaseException)
 
 
 def _run_sync_function(function: Callable[[Any], Any], argument: Any, is_too_late: Callable[[], bool]) -> _ThreadResult:
-    """Call the function in this thread, and return its captured result or the awaitable that it returned.
-
-    Serialization happens here too, because it can run user code.
-    """
+    """Call the function and serialize its result in this thread, because serialization can run user code too."""
     try:
         if is_too_late():
             raise NoEffect(NO_THREAD_IN_TIME)
@@ -296,11 +289,7 @@ def _run_sync_function(function: Callable[[Any], Any], argument: Any, is_too_lat
 
 
 async def _wait_for_thread(future: "asyncio.Future[_ThreadResult]") -> _ThreadResult:
-    """Wait for a thread's result, suppressing cancellation, because the thread itself cannot be stopped.
-
-    Otherwise the outcome would be reported as unknown while the function is still running, and its result would be
-    lost.
-    """
+    """Wait despite cancellation: a thread cannot be stopped, so giving up would report UNKNOWN and lose its result."""
     task = asyncio.current_task()
     while not future.done():
         try:
@@ -319,7 +308,7 @@ _ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 PreStartCheck = Callable[[], Awaitable[None]]
 """Called after waiting for a thread. Raises if the function should no longer start."""
 
-_slots = Bulkhead()
+_slots = Bulkhead()  # enforces the per-owner thread limits
 _RUNNER: ContextVar[_ThreadRunner | None] = ContextVar("epochfence_thread_runner", default=None)
 
 
@@ -344,7 +333,7 @@ async def run_in_owner_thread(
     slot = _slots.request(owner, NESTING_DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
-        if not slot.is_held:
+        if not slot.is_held:  # no thread was free at once
             await slot.wait()
             if pre_start_check is not None:
                 await pre_start_check()

@@ -4,7 +4,7 @@ Replicas use them to share state. Each request is an event, and the processor's 
 stored in the decision that accepted it, along with the `seq` (sequence number in the partition) of the previous entry's
 decision. Reading a ledger walks this linked list backward.
 
-Requires the same permissions as a planner: write `tool-calls` and read `decisions`.
+Requires permission to write `tool-calls` and read `decisions`.
 """
 
 from collections import OrderedDict
@@ -49,7 +49,7 @@ class LedgerHead:
     incarnation: int | None
     """None if the ledger does not exist or has expired. Increases when a ledger is recreated."""
     count: int
-    closed: bool
+    closed: bool  # no further appends are accepted
     accepted: bool
     """Whether the request was a successful append. Its entry is then number `count`."""
     now_ms: int
@@ -121,11 +121,11 @@ class Ledgers:
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """Fetch a ledger's state without creating it. `keep_ms` extends the retention of an existing ledger."""
-        return await self._request(name, ledgers.HEAD, None, None, keep_ms, "")
+        return await self._request(name, ledgers.HEAD, body=None, expect=None, keep_ms=keep_ms, event_id="")
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
         """Reject all further appends, creating the ledger if needed. Closing again only extends its retention."""
-        return await self._request(name, ledgers.CLOSE, None, None, keep_ms, "")
+        return await self._request(name, ledgers.CLOSE, body=None, expect=None, keep_ms=keep_ms, event_id="")
 
     async def _request(
         self, name: str, action: str, body: bytes | None, expect: int | None, keep_ms: int, event_id: str
@@ -161,11 +161,8 @@ class Ledgers:
         return newest_first[::-1]
 
     def newest_first(self, head: LedgerHead) -> AsyncIterator[LedgerEntry]:
-        """Lazily yield entries `head.count` down to 1.
-
-        Raises ClusterError if the log is unavailable, and LogError if an entry is missing.
-        """
-        return self._iter_backward(head, 0, lazily=True)
+        """Lazily yield entries `head.count` down to 1. Raises ClusterError, or LogError if an entry is missing."""
+        return self._iter_backward(head, after=0, lazily=True)
 
     async def _iter_backward(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
         """Yield entries from the newest down to `after + 1`, or to a marker that says the rest is archived."""
@@ -237,8 +234,6 @@ def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerResp
 
 
 class _LinkedEntry(NamedTuple):
-    """An entry, and the seq of the decision with the entry before it."""
-
     entry: LedgerEntry
     incarnation: int | None
     previous_seq: int
@@ -263,7 +258,6 @@ class _EntryCache:
         return linked or self.add_response(committed, parse_ledger_response(committed.decision))
 
     def add_response(self, committed: CommittedDecision, response: LedgerResponse | None) -> _LinkedEntry | None:
-        """Like `add`, for a decision whose response is already parsed."""
         position = committed.partition, committed.decision.seq
         if position in self._entries:
             return self._entries[position]

@@ -52,7 +52,6 @@ class DemoPrinter:
         self._call_id = None
 
     def print_step(self, step: ScenarioStep) -> None:
-        """Print a step as a table row, or as two lines on a narrow terminal."""
         if step.call_id != self._call_id:
             self._call_id = step.call_id
             self.print(_format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")

@@ -32,7 +32,7 @@ def find_copy_evidence(
             replies_by_key.setdefault(key, []).append(reply)
     if not replies_by_key:
         return None
-    topic = topic_metadata.input_topics[0]
+    topic = topic_metadata.input_topics[0]  # tool-calls. The other input topics hold replies
     mismatches: dict[bytes | None, str] = {}
     for call in history.read(topic, *_fetch_readable_bounds(history, topic)):
         if call.key not in replies_by_key:

@@ -44,7 +44,7 @@ class SealFilter:
         self._start_offsets = start_offsets or {}
         self._seals: dict[int, Seal[CommittedRecord]] = {}
         self._buffered_bytes: dict[int, int] = {}
-        self._partitions_with_void_tail: set[int] = set()
+        self._partitions_with_void_tail: set[int] = set()  # nothing was sealed since their last void decision
 
     def add(self, record: CommittedRecord) -> list[CommittedRecord]:
         """Add a partition's next record and return the records that it seals.

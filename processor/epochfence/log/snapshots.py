@@ -93,7 +93,7 @@ def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_sta
     sealed_transactions = 0
     is_contradicted = False
     for seq, checkpoint, snapshot_record in scanned:
-        if seal.add(seq, seq, checkpoint):
+        if seal.add(item=seq, seq=seq, checkpoint=checkpoint):  # this decision seals a transaction
             if seal.missing_seq is not None:
                 return []
             sealed_transactions += 1
@@ -115,7 +115,7 @@ def fetch_snapshot_work(
     read_from = located.offset
     try:
         decisions = fetch_decisions([seq for seq in snapshot.seqs_to_look_up(tool_prefix) if seq >= first_seq])
-        if snapshot.read_from_seq < snapshot.seq:
+        if snapshot.read_from_seq < snapshot.seq:  # the snapshot covers only the decisions before `read_from_seq`
             read_from = fetch_decisions([snapshot.read_from_seq])[0].offset
     except LogError as error:
         log.warning("a snapshot is ignored", offset=located.offset, why=str(error))

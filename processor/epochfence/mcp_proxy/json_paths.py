@@ -82,15 +82,11 @@ def iter_paths(template: Any) -> Iterator[str]:
 
 
 def uses_root(template: Any, root: str) -> bool:
-    """Return whether any path in the template starts with `$.<root>`."""
     return any(parse_path(path)[0] == root for path in iter_paths(template))
 
 
 def fill_template(template: Any, roots: dict[str, Any]) -> Any:
-    """Replace each path in the template with its value. Return MISSING if any required value is missing.
-
-    `roots` maps root names, such as "arguments" or "result", to their values.
-    """
+    """Replace each path with its value from `roots` (by root name). Return MISSING if a required value is missing."""
     if is_path(template):
         return _resolve(roots, parse_path(template))
     if isinstance(template, dict) and EACH in template:
@@ -123,7 +119,6 @@ def _extract_first_group(text: Any, pattern: str) -> Any:
 
 
 def _resolve(value: Any, segments: Sequence[str]) -> Any:
-    """Follow the path segments from `value`. Return MISSING if the path does not exist."""
     if not segments or value is MISSING:
         return value
     segment, *rest = segments
@@ -146,7 +141,6 @@ def _resolve(value: Any, segments: Sequence[str]) -> Any:
 
 
 def get_result_text(result: dict[str, Any]) -> str:
-    """Join the text blocks of a tool result."""
     return "\n".join(_iter_text_blocks(result))
 
 
@@ -158,7 +152,6 @@ def _iter_text_blocks(result: dict[str, Any]) -> Iterator[str]:
 
 
 def join_path(path: str, name: str) -> str:
-    """Append a field name to a path, using bracket syntax if necessary."""
     return f"{path}.{name}" if re.fullmatch(r"[^\W\d][\w-]*", name) else f"{path}['{name}']"
 
 

@@ -1,6 +1,7 @@
 """Alerts of `epochfence watch` for events that the processor rejected, which point to a misconfigured sender.
 
-Rejections are grouped by kind. Each kind raises one alert per hour for as long as it keeps occurring.
+Rejections are grouped by *kind*: (reason, topic, sender). Every `refresh` returns all recent kinds. The caller sends
+each (kind, `hour_ms`) only once, so a kind raises one alert per hour for as long as it keeps occurring.
 """
 
 import time
@@ -26,18 +27,16 @@ class RejectionAlert:
     """An alert for one kind of rejection. Mimics a call summary (`Story`), so receivers can treat both alike."""
 
     group: RejectionGroup
-    log_options: str = ""
-    tool: str = ""
+    log_options: str = ""  # the CLI options that select this log
+    tool: str = ""  # this and `conversation` exist only to match `Story`
     conversation: None = None
 
     @property
     def hour_ms(self) -> int:
-        """The beginning of the hour of the newest rejection."""
         return self.group.newest.timestamp_ms // _HOUR_MS * _HOUR_MS
 
     @property
     def dedup_key(self) -> str:
-        """32 hex digits that all alerts of this kind share."""
         return sha256("\0".join(self.group.kind).encode()).hexdigest()[:32]
 
     @property

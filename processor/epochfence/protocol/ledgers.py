@@ -71,7 +71,7 @@ class LedgerState(NamedTuple):
     """The seq of the decision that holds the newest entry, or 0 if the ledger is empty."""
 
 
-NO_LEDGER: Final = LedgerState(None, 0, False, 0)
+NO_LEDGER: Final = LedgerState(incarnation=None, entry_count=0, closed=False, newest_seq=0)
 
 
 class LedgerResponse(NamedTuple):
@@ -92,7 +92,6 @@ class LedgerResponse(NamedTuple):
 
 
 def shorten_ledger_name(name: str) -> str:
-    """Fit a name into MAX_NAME_BYTES, truncating it and appending its hash if necessary."""
     encoded = name.encode(errors="surrogatepass")
     # A short name that looks hashed is hashed too, so that two names never share a ledger.
     if len(encoded) <= MAX_NAME_BYTES and _HASH_MARKER not in name and "\0" not in name:
@@ -177,7 +176,7 @@ def _build_record(
     origin: Input,
     seq: int,
 ) -> CallRecord:
-    """Encode a ledger's state as a CallRecord. `Partition` updates `closed_at_ms` when the transaction ends."""
+    """Encode a ledger's state as a CallRecord. `closed_at_ms` only times expiry. `Partition` sets it on commit."""
     record = cancelled(event, origin, seq)  # serves as a blank record
     record.call_id = to_table_key(event.call_id)
     record.tool = _PLACEHOLDER_TOOL
@@ -220,13 +219,14 @@ def fold_ledger(
     incarnation = origin.offset if ledger.incarnation is None else ledger.incarnation
     new_state: LedgerState | None = None
     if verdict is LedgerVerdict.ENTERED:
-        new_state = LedgerState(incarnation, ledger.entry_count + 1, False, seq)
+        new_state = LedgerState(incarnation, ledger.entry_count + 1, False, seq)  # still open
         newest_digest = request_digest
     elif verdict is LedgerVerdict.CLOSED:
-        new_state = LedgerState(incarnation, ledger.entry_count, True, ledger.newest_seq)
+        new_state = LedgerState(incarnation, ledger.entry_count, True, ledger.newest_seq)  # closed
     elif verdict is LedgerVerdict.READ and old_record is not None and event.timeout_ms > 0:
         # Unchanged, but returning a record makes the caller extend the retention.
         new_state = ledger
+    # The rejection only serves as a blank decision.
     decision = build_stateless_rejection(None, event.call_id, origin, seq, Reason.NONE, False, rules_version)
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
     header = _format_header(verdict, ledger if new_state is None else new_state, ledger.newest_seq, parameters)
@@ -272,7 +272,6 @@ def is_ledger_decision(decision: Decision) -> bool:
 
 
 def parse_ledger_response(decision: Decision) -> LedgerResponse | None:
-    """Parse the response in a decision, or return None if it has none."""
     if decision.event is not EventType.UNRECOGNIZED or decision.payload is None or not is_ledger_decision(decision):
         return None
     header, _, body = decision.payload.partition(b"\n")

@@ -34,19 +34,19 @@ class CallRecord:
     """The current state of one call. The constructor is written by hand so that mypyc compiles it."""
 
     call_id: str
-    incarnation: int | None
-    seq: int
-    call_seq: int
+    incarnation: int | None  # the offset of its ToolCall, or None if it was cancelled before that
+    seq: int  # the number of its latest decision within the partition
+    call_seq: int  # the same within the call
     opened_at_ms: int
     live_epoch: int
     live_since_ms: int
-    kind: Kind
+    kind: Kind  # whether the live epoch runs the tool or a compensation
     status: Status
     committed_epoch: int | None
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
     commit_seq: int | None
-    content_digest: bytes | None
+    content_digest: bytes | None  # of the committed payload
     call_digest: bytes | None
     tool: str
     arguments: bytes | None
@@ -62,13 +62,13 @@ class CallRecord:
     """The newest payload that reported an effect. It is passed to the compensator."""
     unsettled: bool
     """An orphan still awaits compensation."""
-    orphan_epoch: int | None
+    orphan_epoch: int | None  # the live epoch when the newest orphan arrived
     remembered_orphans: tuple[RememberedOrphan, ...]
     key_number: int
     """The generation of `compensation_key`, or 0 before the first compensation."""
     key_first_epoch: int | None
-    first_ok_execution: bytes | None
-    settled_epoch: int | None
+    first_ok_execution: bytes | None  # the hashed execution_id of the first successful undo under the current key
+    settled_epoch: int | None  # the newest clean-up that has settled
     calls_sent: int
     compensations_sent: int
     closed_at_ms: int | None
@@ -316,7 +316,7 @@ def cancelled(event: Event, at: Input, seq: int) -> CallRecord:
     record = opened(placeholder_call, at, seq)
     record.incarnation = None
     record.call_digest = None
-    record.live_epoch = 2
+    record.live_epoch = 2  # the Timeout ended epoch 1
     record.kind = Kind.COMPENSATION
     record.status = Status.CANCELLED
     return record

@@ -1,4 +1,4 @@
-"""A bounded model checker that runs every interleaving of one call's events through the real state machine.
+"""A bounded model checker that runs every interleaving of one call's events through the real state machine (*fold*).
 
 A state consists of the call's record, the *world* (gateway, tool and compensator; see world.py), and the *replies*
 (Result and Compensation events) in flight. A transition delivers a reply, possibly twice; sends an unsolicited event
@@ -55,8 +55,6 @@ class CounterexampleStep(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """A shortest sequence of steps that violates a property."""
-
     violation: str
     steps: tuple[CounterexampleStep, ...]
 
@@ -102,12 +100,12 @@ class Explorer:
         self._fold = InterningFold(self.call, forbid_double_compensation=settings.hostile == 0)
         self._worlds: list[WorldState] = []
         self._world_ids: dict[WorldState, int] = {}
-        self._dispatches: list[Dispatch | None] = [None]
+        self._dispatches: list[Dispatch | None] = [None]  # id 0 means no dispatch
         self._dispatch_ids: dict[object, int] = {}
         self._replies: list[Event] = []
         self._reply_bits: dict[PendingReply, int] = {}
-        self._reply_fold_cache: dict[tuple[int, int], FoldResult] = {}
-        self._reply_edge_cache: dict[tuple[int, int], list[_Edge]] = {}
+        self._reply_fold_cache: dict[tuple[int, int], FoldResult] = {}  # by (record id, reply id)
+        self._reply_edge_cache: dict[tuple[int, int], list[_Edge]] = {}  # by (record id, reply mask)
         self._unsolicited_edge_cache: dict[int, list[_Edge]] = {}
         self._move_cache: dict[int, list[tuple[int, int]]] = {}
         self._dispatch_cache: dict[tuple[int, int], int] = {}
@@ -354,7 +352,7 @@ class Explorer:
 
     def _build_counterexample(self, path: list[SearchState], violation: str, is_step_violation: bool) -> Counterexample:
         """`is_step_violation` means that the last step violates the property, rather than the state it leads to."""
-        steps = [self._reconstruct_step(before, after, None) for before, after in pairwise(path[:-1])]
+        steps = [self._reconstruct_step(before, after, violation=None) for before, after in pairwise(path[:-1])]
         last_step = self._reconstruct_step(path[-2], path[-1], violation if is_step_violation else None)
         return Counterexample(violation, (*steps, last_step))
 
@@ -364,7 +362,7 @@ class Explorer:
         for move in iter_moves(self._worlds[world_id], self.settings):
             bits = sum(self._intern_reply(reply) for reply in set(move.replies))
             if (record_id, self._intern_world(move.next_world), reply_mask | bits) == after and violation is None:
-                return CounterexampleStep(move.actor, move.description, None, None)
+                return CounterexampleStep(move.actor, move.description, event=None, fold_result=None)
         candidates = [(event, 0) for event, _ in self._iter_unsolicited_events(record_id)]
         candidates += [(event, 1 << n) for n, event in enumerate(self._replies) if reply_mask >> n & 1]
         for event, bit in candidates:
@@ -399,19 +397,21 @@ def _add_dispatch(world: WorldState, dispatch: Dispatch) -> WorldState:
         calls.setdefault(dispatch.epoch, DispatchedCall(dispatch.epoch, failed=False, runs=()))
         return world._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
     pending = {undo.epoch: undo for undo in world.compensations}
-    pending.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, _parse_key_number(dispatch), 0))
+    pending.setdefault(
+        dispatch.epoch, PendingCompensation(dispatch.epoch, _parse_key_number(dispatch), delivery_count=0)
+    )
     return world._replace(compensations=tuple(pending[epoch] for epoch in sorted(pending)))
 
 
 def _parse_key_number(dispatch: Dispatch) -> int:
-    suffix = dispatch.idempotency_key.rpartition(":")[2]
+    suffix = dispatch.idempotency_key.rpartition(":")[2]  # the key ends in ":compensate", then ":compensate:2", ...
     return int(suffix) if suffix.isdigit() else 1
 
 
 def _find_effect_mismatch(record: CallRecord, effects: int) -> str | None:
     if record.status is Status.CANCELLED:
         return f"the call was cancelled, and the world holds {effects} of its effects" if effects else None
-    if record.status is not Status.COMMITTED or record.unsettled:
+    if record.status is not Status.COMMITTED or record.unsettled:  # unsettled: a late effect awaits its undo
         return None
     expects_effect = record.committed_by is CommittedBy.RESULT and record.committed_outcome is Outcome.SUCCESS
     if effects == int(expects_effect):

@@ -47,21 +47,21 @@ class _TrackedCall:
     incarnation: int | None
     live_epoch: int
     status: Status
-    call_seq: int
+    call_seq: int  # the number of decisions about the call
     max_body_bytes: int
     max_epochs: int = 0
     compensates_orphans: bool = False
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
     """(action, epoch) of each dispatch. Only replies to these may commit."""
     commit: _Commit | None = None
-    settled_epoch: int | None = None
+    settled_epoch: int | None = None  # the epoch of the latest successful clean-up
     unsettled: bool = False
     orphan_epoch: int | None = None
     """The live epoch when the latest orphan arrived."""
-    orphans: list[tuple[str, Outcome]] = field(default_factory=list)
-    compensation_key: str | None = None
-    key_first_epoch: int = 0
-    first_ok_execution: str | None = None
+    orphans: list[tuple[str, Outcome]] = field(default_factory=list)  # (execution id, outcome)
+    compensation_key: str | None = None  # the idempotency key of the latest compensation
+    key_first_epoch: int = 0  # the first epoch that used this key
+    first_ok_execution: str | None = None  # the execution id of the first successful undo under this key
 
     @property
     def has_sent_compensation(self) -> bool:
@@ -116,9 +116,9 @@ def _check_decision(
     if event is None:
         rejected = decision.reason is Reason.UNDECODABLE
         decode_violations = [] if rejected else ["a record that is no event did not get UNDECODABLE"]
-        return _check_unknown_call(None, None, decision) + decode_violations
+        return _check_unknown_call(call=None, event=None, decision=decision) + decode_violations
     call = calls_by_id.get(event.call_id)
-    if decision.call_seq == 0:
+    if decision.call_seq == 0:  # the decision involves no call record
         return _check_unknown_call(call, event, decision)
     if decision.call_seq == 1:
         calls_by_id[event.call_id], violations = _start_tracking(event, decision, max_body_bytes)
@@ -376,7 +376,7 @@ def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> Non
         assert type(event) is Result
         call.orphans.append((event.execution_id, event.outcome))
         if call.compensates_orphans or (call.commit is not None and decision.rules_version >= 2):
-            call.orphan_epoch = call.live_epoch
+            call.orphan_epoch = call.live_epoch  # since rules 2, also for an orphan that is only reported
     if call.first_ok_execution is None:
         call.first_ok_execution = _get_successful_undo_id(call, event)
     if decision.verdict is Verdict.SETTLE:

@@ -5,7 +5,7 @@ pickles and the publisher's file.
 
 Terms used in the public fields:
 - answer: the tool's result. given up: aborted, which triggers the undo.
-- finishing: forward recovery, in which the fence completes a call with an unknown outcome instead of undoing it.
+- finishing: forward recovery, in which a *fence* (an agent's runtime) completes a call in doubt instead of undoing it.
 - OK: a Compensation event that closes the call, sent by a successful undo, an operator or a fence.
 - kept: aborted, but closed with its effect left in place.
 - reported effect: one that the tool reported after the call had committed, and for which no undo was dispatched.
@@ -83,7 +83,7 @@ class CallData:
     # Protocol state, copied from the latest decision.
     status: Status | None = None
     live_epoch: int = 0
-    unsettled: bool = False
+    unsettled: bool = False  # a late effect awaits its undo
 
     @property
     def conversation(self) -> str | None:

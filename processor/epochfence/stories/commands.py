@@ -11,8 +11,6 @@ from epochfence.stories.states import State
 
 
 class SuggestedCommand(NamedTuple):
-    """A command line, and a description of when to use it."""
-
     when: str
     command: str
 
@@ -21,12 +19,12 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     """Return the operator's options, or an empty list unless the call is escalated."""
     if view.state is not State.NEEDS_A_PERSON:
         return []
-    call_id = view.undo_call_id or view.call_id
+    call_id = view.undo_call_id or view.call_id  # a success is rolled back by a separate call
 
     def suggest(when: str, subcommand: str, *options: str) -> SuggestedCommand:
         return SuggestedCommand(when, format_command(subcommand, call_id, *options, view.log_options))
 
-    if view.is_only_flagged:
+    if view.is_only_flagged:  # a late effect for which the log cannot dispatch an undo
         return [suggest("Undo it by hand; its key is in the timeline", "audit timeline")]
     retry = suggest("When the undo can work again", "resolve")
     mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")
@@ -50,7 +48,6 @@ def format_command(subcommand: str, argument: str, *options: str) -> str:
 
 
 def format_tool_option(tool: str) -> str:
-    """Format `--tool`, using `=` if the name starts with a hyphen."""
     return shell_quote(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_quote(tool)}"
 
 

@@ -73,7 +73,7 @@ def use_existing_cluster() -> Iterator[Cluster]:
     bootstrap_servers = os.environ.get("EPOCHFENCE_BOOTSTRAP_SERVERS")
     if not bootstrap_servers:
         skip_or_fail(f"{CLUSTER_KIND_VARIABLE}=given needs EPOCHFENCE_BOOTSTRAP_SERVERS")
-    wait_until_ready(bootstrap_servers.split(",")[0], START_TIMEOUT_S, lambda: None)
+    wait_until_ready(bootstrap_servers.split(",")[0], START_TIMEOUT_S, check_alive=lambda: None)
     yield Cluster(bootstrap_servers, "given")
 
 
@@ -135,7 +135,6 @@ def _raise_if_exited(broker: Any) -> None:
 
 
 def skip_or_fail(reason: str) -> NoReturn:
-    """Skip the test because a prerequisite is missing, or fail it if skips are forbidden."""
     if os.environ.get(NO_SKIPS_VARIABLE) == "1":
         pytest.fail(f"{NO_SKIPS_VARIABLE}=1, but {reason}", pytrace=False)
     pytest.skip(reason)

@@ -207,7 +207,6 @@ class MemoryCluster:
                 self._set_watchdog_timer(soon_s)
 
     def _set_watchdog_timer(self, when_s: float | None) -> None:
-        """Reschedule the watchdog for `when_s`, or cancel it for None."""
         if self._watchdog_timer is not None:
             self._watchdog_timer.cancel()
             self._watchdog_timer = None

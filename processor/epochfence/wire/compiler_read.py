@@ -19,8 +19,6 @@ from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
 class DecoderSource(SourceBuilder):
-    """Builds the source of a decoder for the `root` record type."""
-
     def __init__(
         self,
         root: Record,
@@ -48,7 +46,7 @@ class DecoderSource(SourceBuilder):
         self.emit_record_functions(root)
         with self.block(f"def {self.name}(b: bytes, i: int) -> tuple[{root.name}, int]:"):
             with self.block("try:"):
-                self.emit_fields(root, "")
+                self.emit_fields(root, prefix="")
             with self.block("except IndexError:"):
                 self.line(f'raise DecodeError("{root.name}: the bytes end inside a value") from None')
             with self.block("except UnicodeDecodeError:"):
@@ -68,7 +66,7 @@ class DecoderSource(SourceBuilder):
                 if not inlined and shape.name not in self.emitted_functions:
                     self.emitted_functions.add(shape.name)
                     with self.block(f"def read_{shape.name}_record(b: bytes, i: int) -> tuple[{shape.name}, int]:"):
-                        self.emit_fields(shape, "")
+                        self.emit_fields(shape, prefix="")
                         self.emit_constructor(shape, prefix="", before="return ", after=", i")
                     self.line()
                     self.line()
@@ -224,7 +222,6 @@ def read_symbol(buffer: bytes, offset: int, members: tuple[StrEnum | None, ...])
 
 
 def check_count(count: int, item_size: int, buffer: bytes, offset: int) -> None:
-    """Reject a block that declares more items than the remaining bytes can hold."""
     if count * item_size > len(buffer) - offset:
         raise DecodeError(f"the array block before byte {offset} claims more items than there are bytes")
 

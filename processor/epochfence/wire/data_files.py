@@ -31,7 +31,6 @@ def preload_schemas() -> None:
 
 @cache
 def schema_names() -> tuple[str, ...]:
-    """Return the sorted names of the current schemas."""
     return _list_stems("schemas", _SCHEMA_SUFFIX)
 
 

@@ -17,7 +17,8 @@ from epochfence.protocol.conventions.finishing import is_finishing
 
 def may_have_nested_effects(site: CallSite) -> bool:
     """Return whether the model call at `site` may have made a fenced call besides the one that failed."""
-    model_call = site.model_calls[-1]
+    model_call = site.model_calls[-1]  # the innermost one
+    # `request_count` counts the fenced calls within it. `tool` is None unless it is known to be fenced itself.
     return model_call.request_count > 1 or (model_call.request_count == 1 and model_call.call.tool is None)
 
 
@@ -41,11 +42,11 @@ async def _fetch_nested_effects(
     in_doubt = []
     for logged in nested:
         tool = reader.tools.get(logged.call.tool)
-        is_failed_tool = logged.request.is_direct and logged.request.path == path
-        if is_failed_tool or tool is None or not logged.may_stand:
+        is_failed_tool = logged.request.is_direct and logged.request.path == path  # direct: called by the model
+        if is_failed_tool or tool is None or not logged.may_stand:  # may_stand: its effect may exist
             continue
         call = f"{format_redacted(logged, tool)} {format_tag(logged)}"
-        if isinstance(logged.state, Committed):
+        if isinstance(logged.state, Committed):  # a success stays, unless it has an undo that a rollback will run
             if tool.undo is None or (await attach_parent_undo(call_log, logged)).undo is None:
                 done.append(call)
         elif logged.call.call_id != failed_id and _may_keep_effect(logged, tool):
@@ -54,9 +55,7 @@ async def _fetch_nested_effects(
 
 
 def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
-    """Return whether the effect of a call without a result may never be undone.
-
-    A *finishing* call is retried to completion instead of undone, unless its parent call is undone.
-    """
+    """Return whether the effect of a call without a result may never be undone."""
+    # A finishing call is retried to completion instead of undone, unless its parent call is undone.
     may_be_kept = is_finishing(logged.call.labels) and logged.request.parent_id is None
     return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)

@@ -3,6 +3,8 @@
 A receipt records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
 the conversation's ledger. Matching a history against the receipts recovers that bookmark even if the application stores
 only text. `text_turns` has the matching rules.
+
+Receipts have their own ledger (a list in the log). A `head` parameter is the state of the conversation's ledger.
 """
 
 from collections.abc import Callable
@@ -30,18 +32,18 @@ class TextReceipts:
         self._ledger = call_log.ledger(ledgers.receipts(agent, conversation))
         self._conversation = conversation
         self._get_text_turn = get_text_turn
-        self._head: LedgerHead | None = None
+        self._receipts_head: LedgerHead | None = None
 
     @cached_property
     def _salted_turn(self) -> TextTurn | None:
         text_turn = self._get_text_turn()
-        return None if text_turn is None else text_turn.with_salt(self._conversation)
+        return None if text_turn is None else text_turn.with_salt(self._conversation)  # as digests are stored
 
     async def _read_newest_first(self, limit: int = _MAX_RECEIPTS) -> list[TurnReceipt]:
-        self._head = self._head or await self._ledger.fetch_head()
-        if self._head is None:
+        self._receipts_head = self._receipts_head or await self._ledger.fetch_head()
+        if self._receipts_head is None:
             return []
-        entries = await self._ledger.read_records(self._head, max(self._head.count - limit, 0))
+        entries = await self._ledger.read_records(self._receipts_head, max(self._receipts_head.count - limit, 0))
         return [record.entry for record in reversed(entries)]
 
     async def record_end(self, head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
@@ -51,18 +53,19 @@ class TextReceipts:
             return
         if reply is not None:
             text_turn = text_turn.with_reply(reply)
+        # Of the earlier turns, a receipt covers only the *base*: the last one with a reply.
         receipt = text_turn.trim_to_base().with_salt(self._conversation).to_receipt(bookmark)
-        if head is not None and head.incarnation is not None:
+        if head is not None and head.incarnation is not None:  # the conversation's ledger exists
             receipt = replace(receipt, end_bookmark=Bookmark(head.count).format(head))
         await self._ledger.append(receipt)
 
     async def find_bookmark(self) -> str | None:
         """Return the bookmark of the latest turn that has a reply in the history."""
         text_turn = self._get_text_turn()
-        if text_turn is None or not text_turn.answered:
+        if text_turn is None or not text_turn.answered:  # no earlier turn has a reply
             return None
         # Fast path: the history usually ends with the latest finished turn.
-        for newest in await self._read_newest_first(1):
+        for newest in await self._read_newest_first(limit=1):
             if text_turns.directly_follows(text_turn.trim_to_base().with_salt(self._conversation), newest):
                 return newest.bookmark
         assert self._salted_turn is not None

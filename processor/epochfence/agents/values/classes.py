@@ -48,7 +48,6 @@ def get_field_values(value: Any) -> dict[str, Any] | None:
 
 
 def get_tuple_fields(value: Any) -> tuple[str, ...]:
-    """Return a NamedTuple's field names, or () for any other value."""
     return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
 
 
@@ -121,7 +120,6 @@ def register_class(cls: type) -> str:
 
 
 def get_short_name(name: str) -> str:
-    """Return the bare class name from `module:qualname`."""
     return name.partition(":")[2].rpartition(".")[2]
 
 

@@ -311,7 +311,7 @@ class ValueCodec:
     def serialize(self, value: Any, *, exact: bool = True) -> StoredValue:
         """Serialize a value with the simplest shape that restores it. Raises NoBodyError."""
         if type(value) is self.annotation and type(value) in _PRIMITIVES:
-            return StoredValue(value, None, "")
+            return StoredValue(value, shape=None, kind="")
         try:
             form, shape = pack_value(value)
         except RecursionError:
@@ -351,7 +351,7 @@ class ValueCodec:
         if shape is None and form is None:
             return None
         value = self._deserialize_same_json(form, shape)
-        has_type_tag = type_tag is not None and (type_tag != "" or shape is None)
+        has_type_tag = type_tag is not None and (type_tag != "" or shape is None)  # with a shape, "" means no tag
         if has_type_tag and not matches_type_tag(value, type_tag or "", self._annotated_classes):
             raise ValueChangedError("today's code gives it another type, or another member of an enum")
         return value
@@ -361,7 +361,7 @@ class ValueCodec:
         if shape is None:
             value = self._validate(form, form)
         elif not isinstance(shape, list) and _has_marker(shape, _TYPED) and _has_marker(shape, BYTES):
-            value = self._validate(unpack_value(form, shape), _INVALID)
+            value = self._validate(unpack_value(form, shape), form=_INVALID)  # the JSON has base64 instead of bytes
         else:
             return self.deserialize(form, shape)  # the shape says what the value is
         if value is _INVALID:
@@ -370,7 +370,7 @@ class ValueCodec:
             current_form, _ = pack_value(value)
         except NoBodyError:
             raise ValueChangedError(f"today's code {Difference.TYPE_CHANGED.value}") from None
-        diffs = set(iter_differences(form, current_form, value)) - {Difference.ADDED_NONE}
+        diffs = set(iter_differences(form, current_form, value)) - {Difference.ADDED_NONE}  # a new None is harmless
         for difference in Difference:
             if difference in diffs:
                 raise ValueChangedError(f"today's code {difference.value}")
@@ -401,7 +401,6 @@ class ValueCodec:
 
 
 def _compute_exact_tag(form: Any, shape: Shape) -> str:
-    """Return the type tag of the restored value, or "" if it cannot be restored."""
     try:
         return compute_type_tag(unpack_value(form, shape))
     except ValueChangedError:

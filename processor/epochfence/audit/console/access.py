@@ -55,7 +55,6 @@ class AccessRules:
 
 
 def _parse_hostname(host: str) -> str:
-    """Return the Host header without its port, or "" if it is invalid."""
     try:
         return "" if "@" in host else (urlsplit(f"//{host}").hostname or "")
     except ValueError:

@@ -2,7 +2,7 @@
 
 A snapshot is an index, attached to the last decision of some transactions, that lists the seqs of the decisions about
 each unfinished call. Clients start from it instead of reading the whole partition. So it must not omit a decision about
-an unfinished call, or make a finished call look open.
+an unfinished call, or make a finished call look open. An *unsettled* call is unfinished: a late effect awaits its undo.
 """
 
 from typing import Final
@@ -25,7 +25,7 @@ class SnapshotChecker:
     def __init__(self) -> None:
         self._unfinished: dict[int, SnapshotEntry] = {}
         self._late_effect_ms: dict[int, int] = {}
-        """The stream time at which a closed call had a late effect reported. It is listed until it expires."""
+        """The stream time at which a finished call had a late effect reported. It is listed until it expires."""
         self._finished_seq: dict[int, int] = {}
         """The final seq of each call that finished since the last snapshot."""
         self._expiry_cutoff_ms = 0
@@ -70,7 +70,7 @@ class SnapshotChecker:
             has_late_effect = not is_open and decision.orphaned_effect and decision.rules_version > 1
             if is_open or has_late_effect:
                 self._unfinished[incarnation] = SnapshotEntry(decision.tool or "", incarnation, [mark])
-            if has_late_effect:
+            if has_late_effect:  # only reported, with no undo. Rules version 1 did not track these
                 self._late_effect_ms[incarnation] = stream_time_ms
 
     def _evict_expired(self) -> None:

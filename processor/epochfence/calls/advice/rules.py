@@ -21,7 +21,7 @@ from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 AbortedState = Compensating | Compensated | Escalated
 
-_DELIBERATE_ABORT_REASONS = ("cancelled", "operator", TAKEN_BACK)
+_DELIBERATE_ABORT_REASONS = ("cancelled", "operator", TAKEN_BACK)  # TAKEN_BACK: a success was rolled back
 
 
 class ErrorSummary(NamedTuple):
@@ -64,10 +64,10 @@ class ReportedEffect(Enum):
 
     ABSENT = auto()
     BEING_UNDONE = auto()
-    UNDER_WAY = auto()
+    UNDER_WAY = auto()  # the call is being completed instead of undone
     UNKNOWN = auto()
     ESCALATED = auto()
-    KEPT = auto()
+    KEPT = auto()  # the call was closed with its effect left in place
 
 
 NOT_DONE = (ReportedEffect.ABSENT, ReportedEffect.BEING_UNDONE)

@@ -1,8 +1,9 @@
-"""Decides whether a fenced (timed-out or failed) `in_doubt="finish"` call is kept or undone.
+"""Decides whether to keep or undo an `in_doubt="finish"` call that timed out or raised.
 
-This is the first step of the call's compensation. Any replica can run it, and it never starts the tool. It follows
-`rules.next_step` until the attempt ledger has a final outcome. If a result arrives late, or the tool's `lookup` finds
-one, the call is closed as *kept*. Only after any other outcome does the normal undo proceed.
+Suppose `book` times out, and the processor dispatches its compensation. This module runs first, in any replica, and
+never starts the tool. If the result arrives late, or the tool's `lookup` finds the booking, the call is *kept*: the
+compensation reports OK without undoing anything. Otherwise the normal undo proceeds. Replicas agree on the outcome
+through the call's attempt ledger, a list in the log that tracks the tool's executions (*attempts*).
 """
 
 import math
@@ -36,7 +37,7 @@ _OUTCOME_BY_ACTION = {
 
 
 class Reconciler:
-    """Reconciles a call for one attempt of the compensation `run`. `lineage` identifies its nested-call ledger."""
+    """Serves one execution (`run`) of a compensation. `lineage` is the id of the call's list of nested calls."""
 
     def __init__(
         self, recovery: CallRecovery, open_calls: OpenCalls, call: OpenedCall, run: CompensationRun, lineage: str
@@ -62,22 +63,22 @@ class Reconciler:
                 await self._close_as_kept(snapshot.attempts)
             if snapshot.attempts.outcome is not None:
                 return snapshot.attempts
-            start = await self._call.read_start()
+            start = await self._call.read_start()  # None if the call locks resources and has not started
             nested_head = await self._nested_ledger.fetch_head()
-            open_call = self._recovery.require_live_call(self._run)
+            open_call = self._recovery.require_live_call(self._run)  # raises NoAnswer if `run` is obsolete
             if was_running != self._open_calls.is_tool_running(self._run.call_id):
                 # A local attempt started or finished during the reads, so the snapshot may be stale.
                 continue
             has_nested_calls = nested_head is not None and nested_head.count > 0
-            # A closed ledger means that a replica of an older release has started to undo the nested calls.
+            # `closed` (to appends) means that a replica of an older release has started to undo the nested calls.
             is_nested_undo_started = nested_head is not None and nested_head.count > 0 and nested_head.closed
-            if _is_cancelled_or_closed(open_call) or is_nested_undo_started:
+            if _is_cancelled_or_committed(open_call) or is_nested_undo_started:
                 await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
                 continue
             inputs = FinishingInputs(
                 snapshot.attempts,
                 self._call_log.now_ms(),
-                has_result=self._run.evidence is not None,
+                has_result=self._run.evidence is not None,  # the dispatch carries a late result
                 is_running_locally=was_running,
                 has_started=start is not None,
                 has_nested_calls=has_nested_calls,
@@ -86,9 +87,8 @@ class Reconciler:
             await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
 
     async def _run_next_step(self, inputs: FinishingInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
-        """Wait, run a lookup, escalate, or record the final outcome, as the rules decide."""
         action, until_ms = rules.next_step(self._call.options, inputs)
-        settled_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
+        settled_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)  # no request lands after this
         if action is FinishingAction.WAIT:
             await self._recovery.wait_for_change(self._run, math.inf if until_ms is None else until_ms, settled_ms)
         elif action is FinishingAction.LOOKUP:
@@ -106,7 +106,7 @@ class Reconciler:
         """Run `lookup` and send any result. That starts a new epoch, whose compensation gets it as `evidence`."""
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
-        except NoEffect:
+        except NoEffect:  # the lookup reports a definite failure
             await self._call.ledger.update(partial(rules.mark_refused, attempt_number=snapshot.attempts.started_count))
         except NoAnswer:
             raise
@@ -132,7 +132,7 @@ class Reconciler:
         raise NoAnswer
 
 
-def _is_cancelled_or_closed(call: UnfinishedCall) -> bool:
+def _is_cancelled_or_committed(call: UnfinishedCall) -> bool:
     """Such a call must not be kept, because a caller may already rely on it having no effect."""
-    is_closed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-    return call.is_cancelled or is_closed
+    is_committed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
+    return call.is_cancelled or is_committed

@@ -42,14 +42,14 @@ class Backlog:
     def apply(self, decision: Decision) -> BacklogChange | None:
         """Apply the next decision and return the change to log, if any."""
         if decision.status is None or decision.status is Status.INFLIGHT or decision.is_question:
-            return None
+            return None  # an unknown call, one that runs normally, or a mere state query
         view = self._views.get(decision.call_id)
-        if view is None or not view.is_continued_by(decision):
+        if view is None or not view.is_continued_by(decision):  # a new call may reuse the id
             view = self._create_view(decision)
         if view is None:
             return None
         has_changed = view.take(decision)
-        if view.state.is_open:
+        if view.state.is_open:  # running, being undone or escalated
             self._views[view.call_id] = view
         else:
             self._views.pop(view.call_id, None)
@@ -67,7 +67,7 @@ class Backlog:
         """
         state = state_after(decision)
         if state is None or (not state.is_open and parse_finished_by(decision) is None):
-            return None
+            return None  # it has ended, and not by recovering a result that was in doubt
         tool = decision.tool or ""
         is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
         is_block = get_block_kind(decision.call_id, tool) is not None

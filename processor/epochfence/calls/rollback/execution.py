@@ -10,8 +10,9 @@ its compensation. It then opens and cancels an undo call for `book_flight`, whos
 A parent's compensation plans the rollback of its own nested calls. Undoing one call therefore only stores that call's
 undo, and everything that follows from it survives a crash.
 
-Terms: a *keyed* call is shared by the parents that *hold* it, and is undone with its last holder. A *lineage* is the id
-of a parent's nested-call ledger. `TakenBack` is the rollback report, and `PersonNeeded` escalates to an operator.
+A *keyed* call is shared by the parents that *hold* it, and is undone with its last holder. A *lineage* is the id of the
+ledger (a list in the log) of a parent's nested calls. A *blocker* is the reason why a call is not undone. `TakenBack`
+is the rollback report. Among call states, `Permit` means running, `Committed` succeeded, and `Cancelled` never opened.
 """
 
 import asyncio
@@ -70,8 +71,6 @@ _PICKUP_TIMEOUT_S = 10.0
 
 
 class SuccessfulCall(NamedTuple):
-    """The call that an undo call rolls back."""
-
     state: Committed
     call: ToolCall
     may_have_nested_calls: bool = True
@@ -86,12 +85,9 @@ class NestedRollbackResult(NamedTuple):
 
 @dataclass
 class _PlanExecution:
-    """The options and progress of one plan's execution."""
-
     loader: PlanLoader
     wait: bool = True
-    retry_refused: bool = True
-    """Whether to retry undos that were refused earlier."""
+    retry_refused: bool = True  # also retry the undos that were refused earlier
     parent: RollbackParent | None = None
     """The call whose nested calls are being rolled back."""
     wait_limits_s: dict[str, float] = field(default_factory=dict)
@@ -108,10 +104,7 @@ class _ReusedIdError(UsageError):
 
 
 class RollbackExecutor:
-    """Executes rollbacks in one process.
-
-    `agent` is the prefix of the agent's tool names. `has_tool` tests whether this process can run a tool's undo.
-    """
+    """`agent` is the prefix of the agent's tool names. `has_tool` tests whether this process can run a tool's undo."""
 
     def __init__(self, call_log: CallLog, agent: str, open_calls: OpenCalls, has_tool: Callable[[str], bool]) -> None:
         self._call_log = call_log
@@ -128,7 +121,7 @@ class RollbackExecutor:
         """Record the reuse of a keyed call. Return whether its result may be used, in which case `parent` holds it."""
         holds = await holding.record_reuse(self._call_log, success, conversation, parent)
         if holds.is_undo_forced and await self._call_log.fetch_with_undo(success) == (success, None):
-            # The process that overrode the holds may have died before it opened the undo call.
+            # Someone overrode the holds to undo this call, but it has no undo call: that process may have died.
             await self.undo(success.call_id, wait=False)
         return not holds.is_withheld
 
@@ -155,7 +148,7 @@ class RollbackExecutor:
             labels = (await self._call_log.fetch_tool_call(*undo)).labels
             call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
             seq = relations.parse_success_seq(labels)
-            if seq is None:
+            if seq is None:  # the label that locates the successful decision is optional
                 state = await self._call_log.fetch_state(call_id)
             else:
                 state = await self._call_log.fetch_state_at(call_id, seq)
@@ -185,7 +178,7 @@ class RollbackExecutor:
         """
         listed = CallListing(await self.find_latest_run_id(call_id))
         scope = RollbackScope(ScopeKind.ONE_CALL, listed=[listed], requester_ids=requester_ids)
-        # A preview is enough, because the call's own compensation rolls back its nested calls.
+        # A preview, which plans without writing, is enough: the call's own compensation rolls back its nested calls.
         loader = PlanLoader(self._call_log, scope, is_preview=True)
         steps = await loader.load_steps()
         await self._wait_for_running_parents(steps, requester_ids)
@@ -199,7 +192,7 @@ class RollbackExecutor:
             elif loaded.is_keyed:
                 ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
                 loader.inputs.holds[listed.call_id] = await ledger.update(holding.override_holds)
-        result = await self._execute_step(step, _PlanExecution(loader, wait))
+        result = await self._execute_step(step, _PlanExecution(loader, wait=wait))
         if result is None:
             return TakenBack()
         if not wait or loaded is None or step.blocker is not None:
@@ -207,10 +200,7 @@ class RollbackExecutor:
         return build_report([result, *await self._finish_released_calls(self._preview_nested_calls(loaded))])
 
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> TakenBack:
-        """Wait for an aborted transaction to be undone.
-
-        The report is like that of `undo`, plus the keyed calls whose results the transaction only reused.
-        """
+        """Wait for an aborted transaction's undo. Report like `undo`, plus the keyed calls that it only reused."""
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await self._wait_for_undo(self._call_log.watch_states(call.call_id), call)
         nested = self._preview_nested_calls(LoadedCall(aborted, call))
@@ -241,7 +231,7 @@ class RollbackExecutor:
         return [result for result in results if result is not None]
 
     async def _is_undone_separately(self, step: UndoStep) -> bool:
-        """Whether the step has an undo whose outcome is not covered by the parent's completed undo."""
+        """Whether the step has an undo that is still running, or that is not part of its own parent's undo."""
         undo = await self._call_log.fetch_state(to_undo_id(step.listed.call_id))
         return undo is not None and (step.parent_lineage is None or isinstance(undo, Compensating))
 
@@ -319,20 +309,20 @@ class RollbackExecutor:
     async def _execute_step(self, step: UndoStep, execution: _PlanExecution) -> UndoResult | None:
         """Undo one call, waiting until it is undone or needs an operator. Return None if it never had an effect."""
         call_id = step.listed.call_id
-        if step.loaded is None:
+        if step.loaded is None:  # the call has expired
             return UndoResult(call_id, step.listed.tool, step.blocker)
         tool = step.loaded.call.tool
         if step.blocker is not None:
             return UndoResult(call_id, tool, step.blocker)
         for tracked_id in (call_id, to_undo_id(call_id)):
-            self._open_calls.follow(tracked_id)
+            self._open_calls.follow(tracked_id)  # so that background recovery does not time it out
         try:
             loaded = await self._refresh_call(step.loaded, execution.loader)
             if loaded is MissingCall.EXPIRED:
                 return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
             if loaded is MissingCall.NO_EFFECT and isinstance(step.loaded.state, Committed | Compensating | Escalated):
                 return UndoResult(call_id, tool)  # it has been undone since the plan was loaded
-            if loaded is MissingCall.NO_EFFECT or loaded.is_suspended:
+            if loaded is MissingCall.NO_EFFECT or loaded.is_suspended:  # suspended: it only asked for user input
                 return None
             state = await abort_call(self._call_log, loaded.state, loaded.call)
             if isinstance(state, Compensating | Escalated):
@@ -354,10 +344,7 @@ class RollbackExecutor:
         return await loader.read_call(CallListing(loaded.call.call_id))
 
     async def _request_undo(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
-        """Request a call's undo, and wait for it if `execution.wait` is set. Return the blocker, if any.
-
-        A successful call gets an undo call. An aborted call is already being compensated.
-        """
+        """Request a call's undo, and wait for it if `execution.wait` is set. Return the blocker, if any."""
         assert step.loaded is not None
         loaded = step.loaded
         if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
@@ -366,7 +353,7 @@ class RollbackExecutor:
         if limit_s < math.inf:
             step = step._replace(group=plan.UNORDERED)  # the next undo may start before this one ends
         with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
-            undo_state: CallState = loaded.state
+            undo_state: CallState = loaded.state  # an aborted call is already being compensated
             if isinstance(loaded.state, Committed):
                 try:
                     undo_state = await self._open_undo(step, loaded.state, execution, history)
@@ -403,14 +390,14 @@ class RollbackExecutor:
         state = await self.open_without_runner(undo, history)
         if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
             raise _ReusedIdError(undo.call_id)
-        if not call_log.expires_by_time:
+        if not call_log.expires_by_time:  # otherwise leave a marker that outlives the undo call
             return await self.cancel(state, history)
         state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
         return state
 
     async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
         """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
-        terms = Terms()
+        terms = Terms()  # the default call options
         call = replace(
             call,
             event_id=new_id(),
@@ -437,10 +424,7 @@ class RollbackExecutor:
         return require_known(await history.submit(fence, self._call_log.answer_timeout_ms))
 
     async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
-        """Consume a compensation's `states` until it completes or is blocked. Return the blocker, if any.
-
-        If `states` times out first, return None and let the undo continue in the background.
-        """
+        """Follow a compensation's `states` and return its blocker, if any."""
         async with aclosing(states):
             async for state in states:
                 if state is None:
@@ -449,12 +433,13 @@ class RollbackExecutor:
                     return None
                 if isinstance(state, Kept):
                     return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+                # Unsettled: a late effect is left.
                 if isinstance(state, Escalated) or getattr(state, "unsettled", False):
                     if (refusal := await self._call_log.fetch_undo_refusal(state)) is not None:
                         return Blocker(NotUndoneReason.REFUSED, refusal)
                     if has_no_undo(call):
                         return Blocker(NotUndoneReason.NO_UNDO)
-        return None
+        return None  # `states` timed out, and the undo continues in the background
 
     # ---- notifying conversations -------------------------------------------------------------------------------------
 
@@ -483,18 +468,15 @@ class RollbackExecutor:
     # ---- escalated undos ---------------------------------------------------------------------------------------------
 
     async def _should_retry_undo(self, loaded: LoadedCall, undo: Escalated, execution: _PlanExecution) -> bool:
-        """Whether the cause of an undo's escalation may have been resolved.
-
-        Retrying unconditionally could raise a new alert for each failure.
-        """
+        """Whether the escalation's cause may be resolved. Retrying blindly could raise a new alert for each failure."""
         if isinstance(undo, Kept) or not execution.retry_refused or not self._has_tool(loaded.call.tool):
             return False
         lease = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
-        if lease is None:
+        if lease is None:  # a process takes a lease when it starts the undo
             return not has_no_undo(loaded.call)  # no process had the tool
         if lease.refusal_reason is None or loaded.lineage in execution.blocked_parents:
             return False
-        if CLAIMS_LABEL not in loaded.call.labels:
+        if CLAIMS_LABEL not in loaded.call.labels:  # the call locks no resources
             return True
         to_undo = []
         if execution.parent is not None and loaded.call.call_id in execution.wait_limits_s:
@@ -508,11 +490,8 @@ class RollbackExecutor:
                 pass
 
     async def _wait_for_pickup(self, undo_state: CallState, loaded: LoadedCall, execution: _PlanExecution) -> bool:
-        """Wait for another process to start this compensation, and return whether one did.
-
-        After one timeout, the plan does not wait again for the same tool.
-        """
-        if isinstance(undo_state, Cancelled) or is_settled(undo_state):
+        """Return whether another process starts this compensation in time. A plan times out only once per tool."""
+        if isinstance(undo_state, Cancelled) or is_settled(undo_state):  # settled: no work is left
             return True
         until_s = asyncio.get_running_loop().time()
         if loaded.call.tool not in execution.unavailable_tools:

@@ -93,6 +93,7 @@ class KafkaConnection(LogConnection):
         self._admin = open_admin(settings, bootstrap)
         try:
             config = reader_config(settings, bootstrap)
+            # `reject_copy` raises LogError if `decisions` was copied from another topic.
             self._topic_metadata = fetch_topic_metadata(self._admin, config, settings.topic_prefix, reject_copy=True)
             self._inputs = InputTopics(settings, bootstrap, self._admin, self._topic_metadata.partition_count)
             decisions_topic = self._topic = self._topic_metadata.decisions_topic
@@ -103,7 +104,7 @@ class KafkaConnection(LogConnection):
             self._checked_roles: set[Role] = set()
             self._warn_missing_acls("reader", missing)
             self._schema_lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
-            self._positions = self._read_last_stable_offsets()
+            self._positions = self._read_last_stable_offsets()  # partition -> the follower's next offset
         except BaseException:
             close_admin(self._admin)
             raise
@@ -115,8 +116,7 @@ class KafkaConnection(LogConnection):
         # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
         self._recent = RecentRecords(lambda record: decode_committed(decisions_topic, record, decoder))
         self._initial_positions = dict(self._positions)
-        """Partition -> offset of `decisions` at which the follower started."""
-        self._feeds: set[FollowerFeed] = set()
+        self._feeds: set[FollowerFeed] = set()  # each passes the follower's fetches to one `read` iterator
         self._is_following = False
         self._backfill_tasks: dict[int, asyncio.Task[None]] = {}
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
@@ -128,18 +128,17 @@ class KafkaConnection(LogConnection):
         self._barrier_thread = ThreadPool(1, "epochfence-barrier")  # `committed_ends` must not queue behind lookups
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
-        self._fatal_error: Exception | None = None
-        """Set once polling the producer has failed permanently."""
+        self._fatal_error: Exception | None = None  # once set, it fails every append
 
     async def __aenter__(self) -> "KafkaConnection":
-        self.home = OwnerLoop()
+        self.home = OwnerLoop()  # the process and event loop that own this connection
         self._loop = self.home.loop
         self._tasks = [self._loop.create_task(self._poll_producer()), self._loop.create_task(self._follow())]
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
         """Wait for running requests, and up to 10 s more for acknowledgements. Then close the clients."""
-        if not self.home.is_current_process:
+        if not self.home.is_current_process:  # a forked child must not close its parent's clients
             return
         self._closing = True
         self._watches.fail(ConnectionClosedError())
@@ -234,7 +233,7 @@ class KafkaConnection(LogConnection):
             await self._run_query(self._require_write_access, kind)
 
     def _require_write_access(self, event_type: type[Event]) -> None:
-        # A planner's ACLs are checked on its first call instead of at startup.
+        # The ACLs of a planner (a client that opens calls) are checked on its first call instead of at startup.
         if event_type is ToolCall:
             self._check_acls("planner")
         self._inputs.require_write_access(event_type)
@@ -257,7 +256,6 @@ class KafkaConnection(LogConnection):
         self._warn_missing_acls(role, [acl for acl in missing if acl != results_acl])
 
     def _warn_missing_acls(self, role: Role, missing: list[Acl]) -> None:
-        """Log each missing ACL once."""
         if unreported := [acl for acl in missing if acl not in self._reported_acls]:
             self._reported_acls.update(unreported)
             reason = format_missing_acls(role, unreported)
@@ -306,7 +304,6 @@ class KafkaConnection(LogConnection):
                 await asyncio.sleep(next(delays))
 
     def _fail_permanently(self, error: Exception) -> None:
-        """Fail all current and future watches and appends with this error."""
         self._fatal_error = error
         self._watches.fail(error)
         for pending in list(self._unacknowledged):
@@ -321,10 +318,7 @@ class KafkaConnection(LogConnection):
     # ---- reading ------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Run the follower, resuming from the same offsets after transient errors.
-
-        It retries indefinitely, because callers have their own timeouts.
-        """
+        """Run the follower, resuming after transient errors. It never gives up: callers have their own timeouts."""
         delays = retry_delays_s()
         try:
             while not self._closing:
@@ -354,10 +348,7 @@ class KafkaConnection(LogConnection):
                 feed.detach()
 
     async def _follow_from(self, positions: dict[int, int]) -> None:
-        """Tail `decisions` until the connection closes, decoding only the records of watched calls.
-
-        `positions` is updated in place, so that a retry can resume from it.
-        """
+        """Tail `decisions`, decoding only watched calls. Updates `positions` in place, so that a retry can resume."""
         config = reader_config(self._settings, self._bootstrap)
         async with _closing(AsyncCommittedReader(config, self._topic, positions)) as consumer:
             while not self._closing:
@@ -378,7 +369,7 @@ class KafkaConnection(LogConnection):
 
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
         """Stream batches of sealed decisions indefinitely. Partitions not in `start` are read from the beginning."""
-        return self.read_about(start, "")
+        return self.read_about(start, tool_prefix="")
 
     async def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
         """Like `read`, but omit most decisions about tools whose names do not start with `tool_prefix`."""
@@ -389,7 +380,7 @@ class KafkaConnection(LogConnection):
         decoder = OutputDecoder(self._schema_lookup)
         decode = partial(decode_committed, self._topic, decoder=decoder)
         seal_filter = SealFilter(self._topic, decoder, positions)
-        # A position in a deleted range is not moved forward, so that the fetch reports the missing decisions.
+        # Start early, to see the previous checkpoint. A deleted position stays, so that the fetch reports the loss.
         read_from = {
             partition: get_lookback_offset(offset, first_offsets[partition]) for partition, offset in positions.items()
         }
@@ -431,7 +422,7 @@ class KafkaConnection(LogConnection):
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
         """Fast-forward to the newest snapshots, returning only the decisions about unfinished calls."""
-        return await self.open_work(start, "")
+        return await self.open_work(start, tool_prefix="")
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
         """Like `skip_finished`, but only for tools whose names start with `tool_prefix`."""
@@ -484,7 +475,7 @@ class KafkaConnection(LogConnection):
         first_offsets = {}
         end_offsets = {}
         for partition in range(self.partition_count):
-            history = KafkaHistory(partition, self._admin, {})
+            history = KafkaHistory(partition, self._admin, {})  # `bounds` needs no consumer config
             first_offsets[partition], end_offsets[partition] = history.bounds(self._topic)
         return first_offsets, end_offsets
 
@@ -516,7 +507,6 @@ class KafkaConnection(LogConnection):
             self._recent.prepend(tail)
 
     async def _fetch_checkpoint(self) -> Checkpoint | None:
-        """The newest checkpoint of the first partition that has one."""
         for partition in range(self.partition_count):
             checkpoint = await self._run_query(self._point_lookup.fetch_newest_checkpoint, partition)
             if checkpoint is not None:
@@ -554,7 +544,7 @@ class KafkaConnection(LogConnection):
 async def _filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
     """Pass a large fetch through the seal filter in chunks, so that the event loop stays responsive."""
     parts = await map_chunks(lambda chunk: seal_filter.add_batch(FetchedBatch(chunk, {}, set())), fetched.records)
-    final_part = seal_filter.add_batch(fetched._replace(records=[]))
+    final_part = seal_filter.add_batch(fetched._replace(records=[]))  # the chunks carried no offsets
     records: list[CommittedRecord] = []
     next_offsets: dict[int, int] = {}
     for part in (*parts, final_part):
@@ -586,7 +576,7 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
 
 def _build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
     resumes_where_scan_ended = sealed.delivered_offsets.items() <= sealed.resume_offsets.items()
-    if resumes_where_scan_ended:
+    if resumes_where_scan_ended:  # false if the scan ended in void or unsealed decisions
         return Batch(decisions, sealed.resume_offsets, caught_up)
     batch = BatchWithVoidTail(decisions, sealed.resume_offsets, caught_up)
     batch.scanned_to = sealed.delivered_offsets

@@ -59,8 +59,8 @@ class LogReader:
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """Prefetch the decisions with the same call_id among roughly `back` records before `found`, oldest first.
 
-        This is only an optimization, so the list may be incomplete. It is limited to the newest NEARBY_BYTES, and is
-        empty if the decisions are already cached.
+        This is only an optimization, so the list may be incomplete. It is limited to the newest NEARBY_MAX_BYTES, and
+        is empty if the decisions are already cached.
         """
         return []
 

@@ -1,8 +1,9 @@
 """Classifies a tool's exception by whether its request may have been executed.
 
-LOST means that it may have been. REFUSED (permanent) and TRANSIENT (retriable) are refusals: it was not. UNKNOWN means
-that there is no evidence. Classes and status codes are looked up in `table.py`. Message text can rule out a refusal,
-but never prove one.
+A booking that fails with a read timeout may exist and need an undo: the request is LOST. One that gets a 400 (REFUSED)
+or cannot connect (TRANSIENT, so retriable) was not executed: both are *refusals*. UNKNOWN means no evidence. Classes
+and status codes are looked up in `table.py`. Message text can rule out a refusal, but never prove one.
+
 1. The first error along `__cause__` that has a status or a table entry determines the result. A status on a
    user-defined class is only a fallback, since it is often meant for the application's own caller. It proves a refusal
    only if the tool declares `is_refusal` and the class does not hard-code it.
@@ -30,8 +31,6 @@ _MIN_UNIX_TIME_MS = 10**12
 
 
 class Classification(NamedTuple):
-    """The kind of an error, and the backend's HTTP response if there is one."""
-
     kind: ErrorKind
     response: HttpResponse | None = None
 
@@ -48,14 +47,14 @@ class Classification(NamedTuple):
     @property
     def is_rate_limit(self) -> bool:
         """Whether the last request, read or write, was refused with a valid `Retry-After` and is not a conflict."""
-        return self.is_last_request_refused and not self.is_conflict and self.retry_after_ms(0) is not None
+        return self.is_last_request_refused and not self.is_conflict and self.retry_after_ms(now_ms=0) is not None
 
     @property
     def is_last_request_refused(self) -> bool:
         """Whether the last request was refused or never sent. An earlier one may still have an effect."""
         if self.is_refusal:
             return True
-        response = self.response
+        response = self.response  # BY_HTTP_STATUS lists only the statuses that are refusals
         return response is not None and response.status in table.BY_HTTP_STATUS and not response.may_follow_write
 
     def retry_after_ms(self, now_ms: int) -> int | None:
@@ -143,11 +142,8 @@ def _walk_chain(
 
 
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
-    """Return whether the error was raised while handling an earlier, lost request.
-
-    A connect failure wraps lower-level errors down to a socket error such as TimeoutError. That socket error looks LOST
-    but belongs to the same attempt, so it is skipped. Anything beyond it is a separate request.
-    """
+    # A connect failure wraps lower-level errors down to a socket error such as TimeoutError. That one looks LOST but
+    # belongs to the same attempt, so it is skipped. Anything beyond it is an earlier, separate request.
     has_response = kind is ErrorKind.REFUSED or extract_http_response(error) is not None
     is_past_socket = has_response or _is_socket_error(error)
     for earlier in _walk_chain(_get_context_or_cause(error), _get_context_or_cause):
@@ -175,7 +171,7 @@ def classify_single(error: BaseException) -> ErrorKind:
 
 def _classify_by_code(error: BaseException) -> ErrorKind | None:
     if (response := extract_http_response(error)) is not None:
-        if response.has_known_retries:
+        if response.has_known_retries:  # it comes from an SDK whose retry behavior is known
             return _classify_response(response)
         return _classify_unknown_sdk_response(error, response)
     if get_top_package(type(error)) == "mcp":
@@ -193,9 +189,9 @@ def _classify_response(response: HttpResponse) -> ErrorKind:
         is_key_in_use = response.status == HTTPStatus.CONFLICT
         kind = ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
     if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
-        return ErrorKind.LOST
+        return ErrorKind.LOST  # the SDK sent, or may silently have sent, an earlier request that could have run
     is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
-    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind
+    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind  # rule 5
 
 
 def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse) -> ErrorKind:
@@ -210,7 +206,7 @@ def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse)
 
 
 def _classify_by_class(error: BaseException) -> ErrorKind:
-    if responses.is_unreadable_response(error):
+    if responses.is_unreadable_response(error):  # the backend responded, so it got the request
         return ErrorKind.LOST
     kind = _look_up_class(error)
     return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and responses.may_follow_resend(error) else kind

@@ -163,7 +163,6 @@ class Server:
             self._send(client, self._handshake)
 
     def _service_client(self, client: _Client) -> None:
-        """Flush the client's buffered output, and read its requests."""
         try:
             if client.send_buffer:
                 self._send(client, b"")
@@ -183,7 +182,7 @@ class Server:
         if request.topic_index == ARCHIVE_COMMAND:
             self._archive_commands.append((client, request))
         elif request.topic_index == messages.PING:
-            self._send(client, messages.encode_ack(AppendAck(request.request_id, 0, 0)))
+            self._send(client, messages.encode_ack(AppendAck(request.request_id, partition=0, offset=0)))
         else:
             self._pending_events.append((client, request))
 

@@ -46,9 +46,9 @@ class TaskScheduler:
         decided = 0
         may_retry_schemas = time.monotonic() >= self._schema_retry_at_s
         for task in tasks:
-            if task.blocked_by is not None and not may_retry_schemas:
+            if task.blocked_by is not None and not may_retry_schemas:  # its next record's schema is unavailable
                 continue
-            if has_uncommitted and not task.merge.has_records():
+            if has_uncommitted and not task.merge.has_records():  # nothing is fetched for this task
                 # Do not delay the commit. This task's inputs were checked before the transaction's first decision.
                 continue
             decided += self.halted.run_or_halt(task, partial(self._decide_batch, task, now_ms))
@@ -59,7 +59,7 @@ class TaskScheduler:
     def _decide_batch(self, task: PartitionTask, now_ms: int) -> int:
         partition = task.partition_id
         # First hold back the Timeouts that could overtake a result that is not fetched yet.
-        ends = self.leader_ends.confirm(partition, self.fetcher.check_ends(task))
+        ends = self.leader_ends.confirm(partition, self.fetcher.check_ends(task))  # the inputs' end offsets
         if expired := task.timeout_gate.update(ends, time.monotonic(), self.max_timeout_wait_s):
             self.metrics.expired_timeout_waits += expired
             message = "timeouts stop waiting for an open transaction or a leader"

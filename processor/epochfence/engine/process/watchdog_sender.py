@@ -49,7 +49,7 @@ class WatchdogSender:
     def replace_task(self, task: PartitionTask) -> None:
         """Watch a restored partition. Epochs that were already being watched keep their timers."""
         now_s = time.monotonic()
-        watchdog = self._watchdogs.setdefault(task.partition_id, Watchdog(self._grace_ms, (), now_s))
+        watchdog = self._watchdogs.setdefault(task.partition_id, Watchdog(self._grace_ms, records=(), now_s=now_s))
         watchdog.observe(task.unfinished_records, now_s)
 
     def on_commit(self, partition: int, table_changes: TableChanges) -> None:
@@ -88,7 +88,6 @@ class WatchdogSender:
 def open_watchdog_sender(
     settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str
 ) -> WatchdogSender | None:
-    """Return None if the watchdog is disabled."""
     if not settings.watchdog:
         return None
     producer = EventProducer(sender_config(settings, bootstrap))

@@ -31,10 +31,7 @@ _EXPIRY_MARGIN_S = 1.0
 
 
 class TokenProvider:
-    """Wraps a user function that returns (token, expiry as Unix seconds or milliseconds).
-
-    Raises UsageError if the function cannot be imported.
-    """
+    """Wraps a user function that returns (token, expiry in Unix s or ms). Raises UsageError if it is not importable."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -69,10 +66,7 @@ class TokenProvider:
 
 
 class TokenCache:
-    """Shares a token between threads.
-
-    Renews it on demand after half of its lifetime, so that librdkafka's refresh at 80 percent gets a new one.
-    """
+    """Shares a token between threads. Renews on demand at half-life, so librdkafka's refresh at 80% gets a new one."""
 
     def __init__(self, provider: Callable[[], tuple[str, float]]) -> None:
         self._provider = provider

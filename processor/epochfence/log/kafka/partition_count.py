@@ -72,7 +72,7 @@ class PartitionCountResolver:
         future = self._admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)[topic]
         if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
             return None
-        key, _ = build_pin_record(self._decisions, 0)
+        key, _ = build_pin_record(self._decisions, count=0)
         try:
             text = read_schemas(self._admin, self._reader_config, topic).get(key)
         except AccessError:

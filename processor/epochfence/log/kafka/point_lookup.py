@@ -90,12 +90,10 @@ class PointLookup:
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap) if admin is None else admin
-        self._readers: dict[str, CommittedReader] = {}
-        """One reader for each topic."""
+        self._readers: dict[str, CommittedReader] = {}  # by topic
         self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)
         """Per partition, the sorted (seq, offset) pairs seen in earlier searches."""
         self._prefetched_tool_calls: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_PREFETCH_CACHE_SIZE)
-        """Keyed by (partition, offset)."""
         self._decoder = OutputDecoder(schema_lookup)
         self._decode_tool_call = EventDecoder("tool-calls", schema_lookup)
 
@@ -183,7 +181,7 @@ class PointLookup:
             bounds = Bounds(max(start, history.bounds(topic).earliest), history.fetch_stable_offset(topic))
             try:
                 return find_newest_snapshot(history, topic, self._decoder, bounds)
-            except Stopped:
+            except Stopped:  # the deadline has passed
                 return None
 
     def fetch_open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
@@ -202,7 +200,6 @@ class PointLookup:
         return KafkaHistory(partition, self._admin, self._config).bounds(self._decisions_topic)
 
     def _scan_to_seq(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
-        """Return the sealed decision with this `seq` among `records`, or None."""
         for record in filter_sealed(records, self._decoder):
             try:
                 current_seq = self._decoder.peek(record.value).seq
@@ -261,17 +258,14 @@ class PointLookup:
                     if earlier.decision.incarnation == later.decision.incarnation:
                         decisions.append(earlier)
                         if stop_at(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
-                            break
+                            break  # `call_seq` numbers one call's decisions, so it shows when none is left
                 elif time.monotonic() > deadline_s:
                     action = f"read {self._decisions_topic}[{later.partition}] from @{record.offset} on"
                     raise no_response_error(action, "there are too many records")
         return decisions
 
     def fetch_nearby_decisions(self, later: CommittedDecision, distance: int) -> list[CommittedDecision]:
-        """Return the decisions with the same call id within about `distance` decisions before `later`.
-
-        The result is limited to the newest NEARBY_MAX_BYTES.
-        """
+        """Return the call id's decisions among about `distance` before `later`, up to the newest NEARBY_MAX_BYTES."""
         key = later.decision.call_id.encode()
         with self._lock:
             earliest = self._fetch_bounds(later.partition).earliest
@@ -396,7 +390,6 @@ def _add_anchor(anchors: list[_SeqAnchor], anchor: _SeqAnchor) -> None:
 def _estimate_offset(
     seq: int, before: _SeqAnchor, after: _SeqAnchor | None, low: int, high: int, *, bisect: bool
 ) -> int:
-    """Estimate the offset of `seq`, clamped to [low, high)."""
     if bisect:
         return (low + high - 1) // 2
     if after is None:

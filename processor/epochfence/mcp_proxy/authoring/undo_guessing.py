@@ -100,8 +100,8 @@ class UndoGuess(NamedTuple):
         if self.uses_result:
             return undo
         if self.before is None:
-            return undo | {"needs_answer": ""}
-        if not uses_root(self.arguments, "before"):
+            return undo | {"needs_answer": ""}  # undo only after a successful result. "" matches any text
+        if not uses_root(self.arguments, "before"):  # `undo_new` runs only if `before` found nothing
             return before | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
         undo_new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
         return before | undo | undo_new
@@ -156,7 +156,7 @@ def _guess_opposite_tool(tool: ListedTool, tools: Mapping[str, ListedTool]) -> U
         if (arguments := _build_undo_template(other, tool)) is not None:
             return _add_existence_check(UndoGuess(other.name, arguments), tool, tools)
     if not opposite_tools or get_properties(tool.output_schema or {}) or tool.observed.calls:
-        return None
+        return None  # no candidate, or the result's shape is known from a schema or from recorded calls
     # The result's shape is unknown, so it may still contain the missing values.
     return UndoGuess(opposite_tools[0].name, arguments=None)
 
@@ -171,10 +171,7 @@ def _add_existence_check(guess: UndoGuess, tool: ListedTool, tools: Mapping[str,
 
 
 def _find_reader(parameters: set[str], subject_words: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
-    """Find a read-only tool that accepts `parameters` and has `subject_words` in its name.
-
-    Prefer names that contain "text", then the shortest name.
-    """
+    """Find a read-only tool that accepts `parameters` and has `subject_words` in its name."""
     candidates = [tool for tool in tools.values() if tool.is_safe_to_call and _accepts(tool, parameters)]
     readers = [tool for tool in candidates if subject_words <= set(tool.name_words)]
     if parameters and readers:
@@ -183,7 +180,6 @@ def _find_reader(parameters: set[str], subject_words: set[str], tools: Mapping[s
 
 
 def _accepts(tool: ListedTool, parameters: set[str]) -> bool:
-    """Whether a tool can be called with exactly these arguments."""
     return set(tool.required) <= parameters <= set(tool.parameters)
 
 
@@ -255,14 +251,11 @@ def _get_argument_path(name: str, tool: ListedTool) -> str | None:
 
 
 def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
-    """Return a template that extracts undo parameter `name` from the tool's result, or None.
-
-    The field with the closest name wins. Ties go to the least nested field.
-    """
+    """Return a template for undo parameter `name` from the result field with the closest name, or None."""
     fields = list(_iter_schema_fields(tool.output_schema or {}, "$.result.structuredContent"))
     fields += _iter_observed_fields(tool)
     fields = [field for field in fields if not _is_unrelated_field(field, name, tool)]
-    fields.sort(key=lambda field: len(parse_path(field.path)))
+    fields.sort(key=lambda field: len(parse_path(field.path)))  # ties go to the least nested field
     expects_list = schema.get("type") == "array"
     parameter_words = set(split_singular_words(name))
     is_subject_id = parameter_words <= {*tool.name_words, "id"}
@@ -291,10 +284,7 @@ def _is_unrelated_field(field: ResultField, parameter: str, tool: ListedTool) ->
 
 
 def _build_each_template(item_schema: Schema, list_field: ResultField) -> dict[str, Any] | None:
-    """Build an `$each` template that renames the fields of a list's items to match `item_schema`.
-
-    Return None if a field is missing, or if no renaming is needed.
-    """
+    """Build an `$each` template that renames item fields to match `item_schema`. None if impossible or unneeded."""
     template: dict[str, str] = {}
     for name in get_properties(item_schema):
         words = set(split_singular_words(name))
@@ -334,16 +324,12 @@ def _iter_observed_fields(tool: ListedTool) -> Iterator[ResultField]:
 
 
 def find_move_parameters(tool: ListedTool) -> tuple[str, str] | None:
-    """Return the names of the source and destination parameters, or None."""
     pairs = [*_SOURCE_DESTINATION_PAIRS, *((word, "new_name") for word in tool.name_words)]
     return next((pair for pair in pairs if set(pair) <= tool.parameters.keys()), None)
 
 
 def _guess_move_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """Undo a move or rename by swapping source and destination.
-
-    A move may overwrite its destination, so that is read first if a suitable tool exists.
-    """
+    """Swap source and destination. A move may overwrite its destination, so read that first if a tool can."""
     pair = find_move_parameters(tool)
     if pair is None or not _MOVE_VERBS.intersection(tool.name_words):
         return None
@@ -351,7 +337,7 @@ def _guess_move_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     other_arguments = {name: value for name, value in _forward_arguments(tool, tool).items() if name not in pair}
     guess = UndoGuess(tool.name, {pair[0]: destination, pair[1]: source, **other_arguments})
     for name in (*IDENTIFIER_PARAMETERS, pair[0]):
-        reader = _find_reader(set(tool.required) - set(pair) | {name}, set(), tools)
+        reader = _find_reader(set(tool.required) - set(pair) | {name}, subject_words=set(), tools=tools)
         if reader is not None and name not in other_arguments:
             before_arguments = _forward_arguments(tool, reader) | {name: destination}
             return guess._replace(before=reader.name, before_arguments=before_arguments)

@@ -91,7 +91,7 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
     text = get_error_text(response) or get_result_text(response.result)
     if not matches(absent_pattern, text, if_slow=True):
         return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
-    # The two matches disagree only if the pattern timed out.
+    # The two matches disagree only if the pattern timed out: `matches` then returns `if_slow`, by default False.
     if not matches(absent_pattern, text):
         return Evidence.UNKNOWN
     return Evidence.ABSENT if lookup.is_error or matches(absent_pattern, text, fullmatch=True) else None

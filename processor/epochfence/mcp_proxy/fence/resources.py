@@ -21,10 +21,7 @@ UNKNOWN_BLOCKER = f"either {BLOCKED_MESSAGE}, or the log is slow"
 
 
 def compute_resource_names(server: str, account: str, tool: ToolConfig, request: dict[str, Any]) -> list[str]:
-    """Return the hashed resource names for a request, given as its `arguments` and `meta`.
-
-    If no `resource` is configured, the arguments of the `before` tool identify the resource.
-    """
+    """Return the hashed resource names for a request, given as its `arguments` and `meta`."""
     identifiers: list[Any] = []
     if isinstance(tool.resource, dict):
         for kind, templates in tool.resource.items():
@@ -32,12 +29,12 @@ def compute_resource_names(server: str, account: str, tool: ToolConfig, request:
     else:
         identifiers += _expand_templates(tool.resource, request)
     if not identifiers and tool.before is not None:
+        # `before` reads the data that the call overwrites.
         identifiers = [fill_template(tool.before_arguments, request)]
     return sorted({f"{server}/{hash_normalized([account, identifier]).hex()[:32]}" for identifier in identifiers})
 
 
 def _expand_templates(templates: list[str], request: dict[str, Any]) -> list[Any]:
-    """Evaluate literals and JSON paths, flattening lists."""
     values = []
     for template in templates:
         value = fill_template(template, request)
@@ -59,7 +56,7 @@ async def explain_blocker(runtime: Calls, candidate_ids: Iterable[str]) -> str:
     """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidate_ids:
         state = await runtime.log.fetch_state(call_id)
-        if is_settled(state):
+        if is_settled(state):  # finished in the log, but its request may still be running in this process
             if not runtime.unfinished.is_tool_running(call_id):
                 continue
             status = "hangs, and blocks the object until its server answers or ends"

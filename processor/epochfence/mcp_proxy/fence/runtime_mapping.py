@@ -38,10 +38,10 @@ class PausingTool(Tool):
     @property
     def quiet_ms(self) -> int:
         """How long after its start an aborted call without an undo keeps its resources."""
-        if self.finishes and self.undo is None:
+        if self.finishes and self.undo is None:  # `finishes` means `in_doubt = "finish"`
             # The proxy has already waited for such a call before aborting it.
             return self.settle_ms
-        return self.longest_ms - self.pause_ms + self.settle_ms
+        return self.longest_ms - self.pause_ms + self.settle_ms  # `longest_ms` is `max_timeout_ms`
 
     @property
     def timeout_in_log_ms(self) -> int:
@@ -63,7 +63,7 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
         "settle_ms": int(get_settle_s(server, tool) * 1000),
-        "linger_ms": int(server.linger_s * 1000),
+        "linger_ms": int(server.linger_s * 1000),  # how long an undo waits for a tool that is still running
         "pause_ms": pause_ms,
         "in_doubt": tool.in_doubt,
     }

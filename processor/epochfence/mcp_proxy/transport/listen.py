@@ -141,10 +141,7 @@ class ListenerApp:
         return None
 
     async def _dispatch(self, request: Request, send: Send) -> Response | None:
-        """Identify the user and route the request to the handler for its protocol version.
-
-        Return the response to send, or None if the session handler has already sent one.
-        """
+        """Identify the user and route by protocol version. Return the response, or None if it was already sent."""
         content = await _read_body(request)
         if isinstance(content, Response):
             return content
@@ -217,7 +214,6 @@ def _is_sessionless(request: Request, body: RpcMessage) -> bool:
 
 
 async def _read_body(request: Request) -> tuple[bytes, RpcMessage] | Response:
-    """Return the raw body and the parsed message, or an error response."""
     if request.method != "POST":
         return b"", {}
     if not request.headers.get("content-type", "").lower().startswith("application/json"):

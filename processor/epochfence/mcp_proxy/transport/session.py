@@ -99,7 +99,7 @@ class SessionFence:
         """Record that a request's response stream was dropped or resumed, possibly after the response was sent."""
 
     def add_notices(self, session: "Session", request_id: object, line: bytes) -> bytes:
-        """Append notices to a tool response about earlier calls whose outcomes the model has not seen."""
+        """Append text to a tool response that tells the model about earlier calls whose outcomes it has not seen."""
         return line
 
     async def find_untracked_task(self, session: "Session", task_id: str) -> "FencedTask | None":
@@ -165,7 +165,6 @@ class _ServerInitiatedRequests:
 
 
 def with_task_state(notification: RpcMessage, state: RpcMessage) -> RpcMessage:
-    """Copy a task notification, replacing its task state but keeping its `_meta`."""
     meta = get_object(get_object(notification, "params"), "_meta")
     params = {name: value for name, value in state.items() if name != "resultType"}
     if meta:
@@ -206,8 +205,7 @@ class Session:
         self.initialize_params: RpcMessage | None = None
         self.sender_meta: dict[str, Any] = {}
         """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
-        self.tools: dict[str, ListedTool] = {}
-        """The tools seen in `tools/list` responses, by name."""
+        self.tools: dict[str, ListedTool] = {}  # from `tools/list` responses
         self.tasks: dict[str, TrackedTask] = {}
         """MCP tasks of fenced calls, by id. Shared among an account's sessions, because a task can outlive one."""
         self.active_tasks: set[TrackedTask] = set()
@@ -225,7 +223,6 @@ class Session:
 
     @property
     def has_client(self) -> bool:
-        """Whether a client is attached and the server is still running."""
         return self.is_alive and self._write_to_client is not None
 
     @property
@@ -235,7 +232,6 @@ class Session:
 
     @property
     def running_tools(self) -> list[str]:
-        """The tool names of fenced calls still awaiting the server's response."""
         return sorted({sent.tool for sent in self._sent_requests if sent.tool and not sent.is_passthrough})
 
     @property
@@ -264,7 +260,6 @@ class Session:
     # ---- from the client ------------------------------------------------------------------------------------------
 
     async def handle_client_line(self, line: bytes) -> None:
-        """Route a line from the client to the server or the fence."""
         try:
             parsed = rpc.parse_line(line)
         except RecursionError:
@@ -315,7 +310,7 @@ class Session:
         error_for_client, error_for_server = line.build_errors("client")
         if error_for_client is not None:
             await self.send_to_client(error_for_client)
-        if error_for_server is not None:
+        if error_for_server is not None:  # the line was a response, and this error takes its place
             await self.handle_client_line(error_for_server)
 
     def _is_for_fence(self, message: RpcMessage) -> bool:
@@ -350,12 +345,10 @@ class Session:
         return is_sessionless_client or rpc.VERSION_KEY in get_object(params, "_meta") or str(task_id) in self.tasks
 
     async def forward_to_server(self, message: object, line: bytes) -> None:
-        """Forward a client message unchanged. The response passes through to the client."""
         self._track_forwarded_message(message)
         await self._server.send(line)
 
     def _track_forwarded_message(self, message: object) -> None:
-        """Update the session's state for a client message that is about to be forwarded."""
         if not isinstance(message, dict):
             return
         self._track_protocol_version(message)
@@ -366,7 +359,7 @@ class Session:
         elif method == "notifications/cancelled":
             self._track_cancellation(params.get("requestId"), message)
         elif rpc.is_valid_id(message.get("id")):
-            self._drop_request(message["id"])
+            self._drop_request(message["id"])  # the client may be reusing the id of a cancelled request
             if method in ("initialize", "server/discover"):
                 self.handshake_request_id = message["id"]
             if method in _TOOL_METHODS:
@@ -398,10 +391,7 @@ class Session:
             self.sender_meta = {}
 
     async def _dispatch_to_fence(self, message: RpcMessage, line: bytes) -> None:
-        """Hand a tool call, task request or cancellation to the fence.
-
-        The fence decides whether to forward a cancellation, because an undo needs the server's late result.
-        """
+        """Hand a message to the fence. It may withhold a cancellation, because an undo needs the late result."""
         self._track_protocol_version(message)
         if message["method"] == "notifications/cancelled":
             self._fence.cancel(self, message["params"]["requestId"], message)
@@ -463,9 +453,9 @@ class Session:
         return list(self._handlers.values())
 
     def cancel_all(self) -> None:
-        """Cancel all open calls and active tasks, because the client has left."""
+        """Cancel all open calls and active MCP tasks, because the client has left."""
         for request_id in self._get_open_call_ids():
-            self._fence.cancel(self, request_id, None)
+            self._fence.cancel(self, request_id, None)  # no cancellation message
         for task in self.active_tasks:
             task.abort()
 
@@ -552,6 +542,7 @@ class Session:
             if token in self.on_progress:
                 self.on_progress[token](notification)
             sent = self._sent_requests.find_related(notification)
+            # The client does not know the tokens that the proxy generated.
             if str(token).startswith(rpc.PROXY_ID_PREFIX) or (sent is not None and sent.suppress_progress):
                 return None
         elif method == "notifications/tasks" and self._may_be_fenced_task(params):
@@ -564,18 +555,14 @@ class Session:
         return line
 
     def set_task_routing(self, task_id: str, *, is_passthrough: bool) -> None:
-        """Set whether the client's requests about a task pass through to the server or go to the fence."""
         if is_passthrough:
             self._passthrough_task_ids.append(task_id)
         elif task_id in self._passthrough_task_ids:
             self._passthrough_task_ids.remove(task_id)
 
     async def _forward_untracked_task_completion(self, notification: RpcMessage) -> None:
-        """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call.
-
-        If the lookup fails, drop the notification. The client can still poll.
-        """
-        with suppress(EpochfenceError, TimeoutError, ServerGoneError):
+        """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call."""
+        with suppress(EpochfenceError, TimeoutError, ServerGoneError):  # the client can still poll
             task = await self._fence.find_untracked_task(self, str(notification["params"]["taskId"]))
             if task is not None:
                 notification = with_task_state(notification, await task.fetch_client_state())
@@ -622,11 +609,7 @@ class Session:
             self._background.spawn(self._server.send(to_line(cancellation)))
 
     async def list_tools(self) -> None:
-        """Fetch every page of `tools/list` into `tools`.
-
-        Raises ServerGoneError, or EpochfenceError on an error response or too many pages. Pages already fetched are
-        kept.
-        """
+        """Add each page of `tools/list` to `tools` as it arrives. Raises ServerGoneError or EpochfenceError."""
         params: dict[str, Any] = {}
         for _ in range(MAX_TOOL_PAGES):
             response = await self.send_proxy_request("tools/list", params)
@@ -666,8 +649,8 @@ class Session:
         """
         self._server_requests.close()
         self.presence.is_disconnected = True
-        # A shell pipeline sends EOF right after its last call and keeps reading. A later EOF means that the client
-        # stopped waiting.
+        # A shell pipeline sends EOF right after its last call and keeps reading. An EOF more than a moment
+        # (TURN_WINDOW_S) later means that the client stopped waiting.
         if asyncio.get_running_loop().time() - self.last_call_s >= TURN_WINDOW_S:
             for request_id in self._handlers:
                 self.presence.set_reading(request_id, is_reading=False)
@@ -686,10 +669,8 @@ class Session:
         self._server.close_input()
 
     def _get_pending_responses(self) -> list["asyncio.Future[ServerResponse]"]:
-        """Return the futures still waiting for a response from the server, excluding cancelled requests."""
         futures = [sent.response_future for sent in self._sent_requests if not sent.is_cancelled]
         return [future for future in futures if future is not None and not future.done()]
 
     async def close(self) -> None:
-        """Stop the upstream server."""
         await self._server.close()

@@ -6,7 +6,7 @@ ledgers (named, append-only lists) until they expire after `retention_ms`; archi
 
 For example, with an age of 90 days, a booking that opened 100 days ago and still awaits its undo is a *blocker*: its
 partition is cut before the booking's first record. A call's `incarnation` is the `tool-calls` offset of that record,
-and `seq` numbers a partition's decisions.
+and `seq` numbers a partition's decisions. A *carryover* is a fresh ledger entry that makes the older ones unnecessary.
 
 1. Send a no-op event to each partition, so that idle partitions also expire their old calls.
 2. Choose the cuts from the table. Calls that open meanwhile come after the cut anyway. An open call may depend on
@@ -90,8 +90,6 @@ class _CutLimit(NamedTuple):
 
 
 class _Cut(NamedTuple):
-    """Where a partition will be truncated."""
-
     end_offset: int
     """The first offset of `decisions` that stays in the log."""
     checkpoint: Checkpoint | None
@@ -143,7 +141,7 @@ class ClusterArchiver:
             progress("reading the table")
             count = self._topics.partition_count
             broker_ms = self._send_and_wait(
-                [build_archive_query(partition, count, now_ms) for partition in range(count)]
+                [build_archive_query(partition, count, now_ms) for partition in range(count)]  # step 1's no-op events
             )
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
@@ -156,7 +154,7 @@ class ClusterArchiver:
             result.blocked_by = _list_blockers(needs, cuts.values())
             checkpoints = {partition: cut.checkpoint for partition, cut in cuts.items() if cut.checkpoint is not None}
             queries = [build_archive_query(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
-            self._send_events(queries)
+            self._send_events(queries)  # step 3
             end_offsets = {partition: cut.end_offset for partition, cut in cuts.items()}
             while (path := self._segments.write_next(end_offsets, self._read_log_extents(), progress)) is not None:
                 result.segments.append(path)
@@ -235,7 +233,7 @@ class ClusterArchiver:
         table_checkpoint, records = self._read_table(partition, end)
         newest = deque(read_checkpoints(self._log, partition, begin, end), maxlen=1)
         if table_checkpoint is None or not newest:
-            return _Cut(begin, None, 0, [], [])
+            return _Cut(begin, checkpoint=None, decision_count=0, blocked_by=[], carryovers=[])
         _, ideal_cut = newest[0]
 
         # Every call and ledger in the table limits the cut, unless a carryover frees the ledger's old entries.
@@ -247,7 +245,7 @@ class ClusterArchiver:
         blocking_ledgers = BlockingLedgers(record for record in records if not limits[record.call_id].allows(ideal_cut))
         idle_since_ms = min(cutoff_ms, retained_since_ms)
         blocking_ledgers.scan(read_sealed(self._log, partition, bounds), self._decoder, idle_since_ms, retained_ids)
-        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}
+        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}  # earlier carryovers
         if dry_run:
             limits |= {carryover.record.call_id: _CutLimit() for carryover in blocking_ledgers.carryovers}
         # Startup recovery needs the transaction of the table's checkpoint. A dry run adds 1 for the no-op event.
@@ -388,7 +386,7 @@ def _get_cut_limit(record: CallRecord) -> _CutLimit:
         return _CutLimit(time_ms=record.opened_at_ms)
     name = record.call_id.removeprefix(ledgers.to_table_key(""))
     if ledgers.is_ledger_key(record.call_id) and needs_only_newest_entry(name) and record.commit_seq:
-        return _CutLimit(seq=record.commit_seq)
+        return _CutLimit(seq=record.commit_seq)  # for a ledger, the seq of its newest entry
     return _CutLimit(offset=record.incarnation)
 
 

@@ -12,7 +12,7 @@ from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
 from epochfence.protocol.conventions.ledgers import CallRef, Ledger, UndoLeaseEntry
 
 IMPLICIT_FIRST_LEASE = -1
-"""A `lease_until_ms` that leaves the first attempt's default lease in force, if the writer lacks the timeout."""
+"""A `lease_until_ms` from a writer that does not know the timeout. Readers substitute the first attempt's lease."""
 
 LEGACY_UNDO_BARRIER = UndoLeaseEntry(lease_until_ms=2**62)
 """A lease that never expires, written as the call's first undo lease before any attempt is recorded.
