@@ -1,11 +1,17 @@
-"""An in-memory index of an agent's calls that are open or being undone, across all replicas.
+"""An in-memory index of an agent's unfinished tool calls, whichever replica made them.
 
-`CallRecovery` feeds it every committed decision. Recovery uses it to find overdue calls and pending undos, and new
-requests use it to find calls that they must wait for.
+Suppose a replica calls `reserve(seat=12)` and crashes. Another replica must notice that the call is overdue, abort it
+and undo it. Meanwhile a new `reserve(seat=12)` has to wait, or that undo could release the new reservation. What a call
+acts on, here seat 12, is its *target*, and calls with the same target are *duplicates*.
 
-Calls with the same `Target` are *duplicates*: undoing one `reserve(seat=12)` could also remove the effect of another. A
-*finishing* call (`in_doubt="finish"`) is completed instead of undone after a timeout. Each dispatch of a tool or an
-undo uses up one of the call's *epochs*, of which it has a limited number.
+Each replica therefore builds this index from the processor's decisions in the log:
+
+1. `CallRecovery` passes every decision to `OpenCalls.apply`. A *dispatch*, the instruction to run a tool or its undo,
+   adds the call.
+2. `CallRecovery` iterates over the index to find overdue calls. New calls use `find_by_target` to see what to wait for.
+3. The decision that ends a call removes it (`drop`).
+4. If the call was undone before its tool returned, the result may still arrive and cause a second undo. That undo uses
+   `find_duplicates_since` to learn whether the seat has been reserved again in the meantime.
 """
 
 import asyncio
@@ -33,7 +39,7 @@ _MAX_WATCHED_TARGETS = 10_000
 _MAX_DUPLICATES_PER_TARGET = 16
 
 Target = tuple[str, bytes]
-"""(tool name or target scope, digest of `Tool.target(arguments)`)."""
+"""(namespace, digest of `Tool.target(arguments)`). The namespace is the tool's name, unless several tools share one."""
 
 
 def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> Target | None:
@@ -53,11 +59,20 @@ def hash_target(tool: Tool, value: bytes) -> Target:
 
 @dataclass(slots=True, eq=False)
 class UnfinishedCall(CallProgress):
-    """The recovery state of a call that is open or not yet fully undone."""
+    """The recovery state of a call that is open or not yet fully undone.
+
+    The base class derives these fields, among others, from the call's decisions:
+
+    - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
+    - `has_failed_late`: after the abort, the tool reported a failure without an effect.
+    - `is_finishing`: the call has `in_doubt="finish"`, so after a timeout it is completed instead of undone.
+    - `needs_epoch`: a late result needs an undo, but the call has used up its limited number of dispatches (epochs).
+    """
 
     call_id: str
     tool: Tool
     token: FenceToken
+    """The current epoch, and the incarnation, which tells apart calls that reuse a call_id."""
     first_position: tuple[int, int]
     """(partition, offset) of the first decision about the call that this process read."""
     timeout_in_log_ms: int  # from the dispatch; the tool's options may have changed since
@@ -69,15 +84,21 @@ class UnfinishedCall(CallProgress):
     reopened_by: CommittedDecision | None = None
     """The decision on a late result that reopened the call after it was closed or escalated."""
     is_undo_refused: bool = False
-    """Whether this process has found that retrying the undo cannot help."""
+    """Set by this process's undo when it finds that a retry cannot help."""
     next_check_ms: int = 0
+    """Set by recovery from the call's latest sign of life. The call is not overdue before this time."""
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
-    """A local substitute for the undo lease, used when the log does not support ledgers."""
+    """Who may run the undo. Used only while an upgrade holds the processor at rules that cannot store it in the log."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set on each decision about the call, to wake an undo that is waiting."""
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether a late failure proves that no attempt had an effect. An idempotent tool may have been restarted."""
+        """Whether a late failure proves that the call had no effect.
+
+        It does not for an idempotent tool, which may have been started again: the failure then covers only one attempt.
+        A finishing call is the exception, because it reports a failure only if no earlier attempt had an effect either.
+        """
         return self.has_failed_late and (self.is_finishing or not self.tool.idempotent)
 
     @property
@@ -100,25 +121,124 @@ class UnfinishedCall(CallProgress):
 
 
 class OpenCalls:
-    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log."""
+    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log.
+
+    | collection            | has an entry from                       | until                                         |
+    |-----------------------|-----------------------------------------|-----------------------------------------------|
+    | `calls`               | a dispatch, to any replica              | `drop`                                        |
+    | `followed`            | `follow`, by a task of this process     | its `unfollow`                                |
+    | `runs`                | the start of the tool in this process   | the call has ended and the tool has returned  |
+    | `_call_ids_by_target` | an abort, or another replica's dispatch | the same, or a waiter calls `drop_target`     |
+    | `_watched_targets`    | `drop` of a call undone with no result  | newer targets evict it                        |
+    """
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
         self.runs: dict[str, Run] = {}
-        """Local runs by call_id, kept until the call is closed and the tool has returned."""
+        """Local executions of tools, by call_id. The code that starts a tool adds the entry."""
         self.followed: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
         self.missing_tools: set[str] = set()
-        """Unregistered tools whose calls this process has escalated."""
+        """Tools that are not registered here. A rollback adds one when it hands such a call to an operator."""
         self.older_replicas = LegacyReplicaActivity()
         self._call_ids_by_target: dict[Target, set[str]] = {}
         self._target_by_call_id: dict[str, Target] = {}
         self._watched_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_WATCHED_TARGETS)
-        """Targets of calls undone before their tool returned -> (opened_ms, call_id) of the newest duplicates."""
+        """For each target that may get a second undo: (opened_ms, call_id) of the newest calls on it."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
         return iter(self.calls.values())
+
+    def is_in_flight(self, call_id: str) -> bool:
+        """Return whether the call is open in any process and not aborted."""
+        call = self.calls.get(call_id)
+        return call is not None and call.aborted_at_ms is None
+
+    # ---- decisions --------------------------------------------------------------------------------------------------
+
+    def apply(self, committed: CommittedDecision) -> UnfinishedCall | None:
+        """Apply a partition's next decision. Return the affected call if it is still unfinished."""
+        decision = committed.decision
+        if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
+            return None  # the event concerns no call, or another use of this call_id
+        call = self.calls.get(decision.call_id)
+        if decision.dispatch is not None:
+            call = self._apply_dispatch(call, committed, decision.dispatch)
+        elif call is None and is_out_of_epochs(decision):
+            call = self._reopen(committed)
+        if call is None:
+            return None
+        call.changed.set()
+        if ends_call(decision):
+            self.drop(call)
+            return None
+        call.apply(decision, committed.timestamp_ms)
+        if decision.verdict is Verdict.OPEN:
+            self._legacy_detect_older_replica(call, committed.timestamp_ms)
+        return call
+
+    def _apply_dispatch(
+        self, call: UnfinishedCall | None, committed: CommittedDecision, dispatch: Dispatch
+    ) -> UnfinishedCall | None:
+        """Add or update the dispatched call and return it, or None if its tool is not registered."""
+        call_id = committed.decision.call_id
+        token = FenceToken.from_dispatch(dispatch)
+        tool = self.tools.get(dispatch.tool)
+        if tool is None:
+            return None
+        is_tool_dispatch = dispatch.action is Action.CALL
+        if call is None or call.token.incarnation != token.incarnation:
+            position = committed.partition, committed.offset
+            call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
+            self.calls[call_id] = call
+        call.token = token
+        if is_tool_dispatch:
+            call.opening = to_decision_metadata(committed)
+            self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
+        else:
+            call.undo_decision = committed
+            if is_new_undo_request(committed.decision):  # e.g. by an operator, as opposed to an automatic retry
+                call.is_undo_refused = False
+        # A call that this process is running is indexed only if it is aborted.
+        is_running_here = is_tool_dispatch and call_id in self.followed
+        if not is_running_here:
+            self.add_target(call_id, compute_target(tool, dispatch.arguments))
+        return call
+
+    def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
+        """Track a dropped call again, because a late result arrived and no epoch was left to dispatch its undo.
+
+        Recovery then requests an extra epoch. Return None if this process could neither undo nor keep the result.
+        """
+        decision = committed.decision
+        tool = self.tools.get(decision.tool or "")
+        if tool is None or decision.incarnation is None:
+            return None
+        is_finishing = parse_finished_by(decision) is not None
+        if tool.undo is None and not is_finishing:
+            return None
+        token = FenceToken(decision.incarnation, decision.live_epoch)
+        position = committed.partition, committed.offset
+        call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
+        call.is_finishing = is_finishing
+        call.aborted_at_ms = committed.timestamp_ms
+        call.reopened_by = committed
+        self.calls[decision.call_id] = call
+        return call
+
+    def drop(self, call: UnfinishedCall) -> None:
+        """Stop tracking a call that needs no more work from any process."""
+        self._watch_target_if_no_result(call)
+        del self.calls[call.call_id]
+        self.evict_if_finished(call.call_id)
+
+    def evict_if_finished(self, call_id: str) -> None:
+        if call_id not in self.calls and not self.is_tool_running(call_id):
+            self.runs.pop(call_id, None)
+            self.drop_target(call_id)
+
+    # ---- work in this process ----------------------------------------------------------------------------------------
 
     def follow(self, call_id: str) -> None:
         """Mark the call as handled by a local task, so that recovery does not time it out. Pair with `unfollow`."""
@@ -134,18 +254,13 @@ class OpenCalls:
         run = self.runs.get(call_id)
         return call_id in self.followed and not (run is not None and run.has_lost_caller)
 
-    def is_in_flight(self, call_id: str) -> bool:
-        """Return whether the call is open in any process and not aborted."""
-        call = self.calls.get(call_id)
-        return call is not None and call.aborted_at_ms is None
-
     def is_tool_running(self, call_id: str) -> bool:
         """Return whether the tool started in this process and its outcome is not yet logged."""
         run = self.runs.get(call_id)
         return run is not None and run.is_running
 
     def track_attempt(self, run: Run) -> None:
-        """Register `run.task` as a new attempt of a finishing call. Its completion wakes the call's compensation."""
+        """Register `run.task` as a new attempt of a finishing call. Its completion sets the call's `changed`."""
         assert run.task is not None
         self.runs[run.call_id] = run
         run.task.add_done_callback(partial(self._on_attempt_done, run.call_id))
@@ -185,13 +300,16 @@ class OpenCalls:
 
     def _watch_target_if_no_result(self, call: UnfinishedCall) -> None:
         """Watch the target of an undone call whose tool never returned, since its request may still land."""
-        if call.undo_decision is None or call.last_result_at_ms is not None or is_undo(call.call_id):
+        if call.undo_decision is None or call.last_result_at_ms is not None:
+            return
+        if is_undo(call.call_id):  # a rollback opened it only to undo another call, so it ran no tool
             return
         dispatch = call.undo_decision.decision.dispatch
         if dispatch is None:
             return
         target = compute_target(call.tool, dispatch.arguments)
         if target is not None:
+            # Assign even if the target is present, because the least recently written one is evicted first.
             self._watched_targets[target] = self._watched_targets.get(target, [])
 
     def _record_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
@@ -202,84 +320,9 @@ class OpenCalls:
             duplicates = sorted([*self._watched_targets[target], (opened_ms, call.call_id)])
             self._watched_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
 
-    def evict_if_finished(self, call_id: str) -> None:
-        if call_id not in self.calls and not self.is_tool_running(call_id):
-            self.runs.pop(call_id, None)
-            self.drop_target(call_id)
+    # ---- compatibility -----------------------------------------------------------------------------------------------
 
-    # ---- decisions --------------------------------------------------------------------------------------------------
-
-    def apply(self, committed: CommittedDecision) -> UnfinishedCall | None:
-        """Apply a partition's next decision. Return the affected call if it is still unfinished."""
-        decision = committed.decision
-        if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
-            return None  # the event concerns no call, or another use of this call_id
-        call = self.calls.get(decision.call_id)
-        if decision.dispatch is not None:
-            call = self._apply_dispatch(call, committed, decision.dispatch)
-        elif call is None and is_out_of_epochs(decision):
-            call = self._reopen(committed)
-        if call is None:
-            return None
-        call.changed.set()
-        if ends_call(decision):
-            self.drop(call)
-            return None
-        call.apply(decision, committed.timestamp_ms)
-        if decision.verdict is Verdict.OPEN:
-            self._detect_legacy_replica(call, committed.timestamp_ms)
-        return call
-
-    def drop(self, call: UnfinishedCall) -> None:
-        """Stop tracking a call that needs no more work from any process."""
-        self._watch_target_if_no_result(call)
-        del self.calls[call.call_id]
-        self.evict_if_finished(call.call_id)
-
-    def _detect_legacy_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
-        """Treat a non-finishing call of a finishing tool as a sign that an older replica is still running."""
+    def _legacy_detect_older_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
+        """If a tool has `in_doubt="finish"` here but was called without it, record that an older replica is running."""
         if call.tool.finishes and not call.is_finishing and not is_undo(call.call_id):
             self.older_replicas.record_call(call.tool.name, opened_ms)
-
-    def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
-        """Resume tracking a call that got a late result with no epochs left. None if only an operator can act."""
-        decision = committed.decision
-        tool = self.tools.get(decision.tool or "")
-        if tool is None or decision.incarnation is None:
-            return None
-        finishes = parse_finished_by(decision) is not None
-        if tool.undo is None and not finishes:
-            return None
-        token = FenceToken(decision.incarnation, decision.live_epoch)
-        position = committed.partition, committed.offset
-        call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
-        call.is_finishing = finishes
-        call.aborted_at_ms = committed.timestamp_ms
-        call.reopened_by = committed
-        self.calls[decision.call_id] = call
-        return call
-
-    def _apply_dispatch(
-        self, call: UnfinishedCall | None, committed: CommittedDecision, dispatch: Dispatch
-    ) -> UnfinishedCall | None:
-        """Add or update the dispatched call and return it, or None if its tool is not registered."""
-        call_id = committed.decision.call_id
-        token = FenceToken.from_dispatch(dispatch)
-        tool = self.tools.get(dispatch.tool)
-        if tool is None:
-            return None
-        is_tool_dispatch = dispatch.action is Action.CALL
-        if call is None or call.token.incarnation != token.incarnation:
-            position = committed.partition, committed.offset
-            call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
-            self.calls[call_id] = call
-        call.token = token
-        if is_tool_dispatch:
-            call.opening = to_decision_metadata(committed)
-            self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
-        else:
-            call.undo_decision = committed
-            call.is_undo_refused &= not is_new_undo_request(committed.decision)
-        if not is_tool_dispatch or call_id not in self.followed:  # aborted, or open in another process
-            self.add_target(call_id, compute_target(tool, dispatch.arguments))
-        return call

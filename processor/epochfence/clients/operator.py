@@ -1,14 +1,17 @@
 """Let a human operator resolve aborted calls whose effect may still exist.
 
-The operator can retry the undo (`compensate_again`), declare the effect removed (`done`), or accept it (`keep`). This
-applies to a call that:
+Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
+`Operator.standing`, and then retries the undo (`compensate_again`), declares that the charge was refunded by hand
+(`done`), or accepts the charge (`keep`).
 
-- is *escalated*: its undo has run out of attempts;
-- is *unsettled*: it is committed, but the undo of a late effect is pending; or
-- has a *reported effect*: a late success arrived after it closed, and was only recorded.
+An operator cannot edit a call. Like any client, it sends events, and the processor responds to each with a decision.
+A call's attempts are numbered by its *epoch*, and only events for the current one (`live_epoch`) are accepted.
 
-Two events do the work. A *fence* (a Timeout) starts a new epoch and dispatches the undo. An *OK* (a Compensation)
-closes the call, as if a compensator had sent it.
+1. `_query_resolvable_state` fetches the call's state and current epoch.
+2. `_start_undo_epoch` asks for a new epoch, in which a *compensator* (a client that runs undos) tries again.
+3. `_send_ok` sends an *OK*, the event with which a compensator reports a successful undo.
+
+`compensate_again` takes steps 1 and 2. `done` and `keep` take steps 1 and 3, and step 2 only if needed (see `_close`).
 """
 
 import asyncio
@@ -73,7 +76,11 @@ class Resolved(NamedTuple):
 
 
 class Operator:
-    """Resolves calls that are escalated, unsettled, or have a reported effect.
+    """Resolves the calls that need an operator. There are three kinds:
+
+    - *Escalated*: the undo has run out of attempts.
+    - *Unsettled*: the tool's result arrived late, and the undo of that effect has not succeeded yet.
+    - With a *reported effect*: a success arrived after the call had closed, and its policy is only to report that.
 
     `name` is recorded as the events' source, and is not authenticated.
 
@@ -121,7 +128,7 @@ class Operator:
         """
         has_exact_name = False
 
-        def matches(record: CallRecord) -> bool:
+        def visit_and_filter(record: CallRecord) -> bool:
             nonlocal has_exact_name
             has_exact_name = has_exact_name or record.tool == tool  # a settled call counts too
             if tool is not None and not matches_tool_name(record.tool, tool):
@@ -131,7 +138,7 @@ class Operator:
                 return False
             return record.may_stand or record.has_flagged_effect
 
-        records = await as_log_reader(self._connection).calls(matches)
+        records = await as_log_reader(self._connection).calls(visit_and_filter)
         if has_exact_name:
             records = [record for record in records if record.tool == tool]
         return sorted(records, key=_waiting_since_ms)
@@ -140,14 +147,15 @@ class Operator:
         """Dispatch the undo again, even if the call has used up its epochs (docs/protocol.md, row 13)."""
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
-            fence_response = await self._send_fence(watch, state_response.decision)
-            await self._raise_if_closed(fence_response)
-            yield fence_response
+            epoch_response = await self._start_undo_epoch(watch, state_response.decision)
+            await self._raise_if_closed(epoch_response)
+            yield epoch_response
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
         """Re-escalate a call after `compensate_again`, so that it stays listed until its undo succeeds.
 
-        `again` is the decision that dispatched the undo. This sends the watchdog's timeout ahead of its deadline.
+        `again` is the decision that dispatched the undo. The processor's watchdog would escalate the call once that
+        undo is overdue. This sends the same Timeout right away.
         """
         event = self._build_timeout(again, Cause.WATCHDOG)
         with self._connection.watch(again.call_id) as watch:
@@ -176,14 +184,14 @@ class Operator:
             tracker = _ChangeTrackingWatch(watch)
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
-                fence_response = await self._send_fence(tracker, state_response.decision)
-                await self._raise_if_closed(fence_response)
+                epoch_response = await self._start_undo_epoch(tracker, state_response.decision)
+                await self._raise_if_closed(epoch_response)
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
                     return Resolved(call_id, tracker.newest)
                 return Resolved(call_id, None, str(error))
             idle_timer.start()
-            newest = tracker.newest or fence_response
+            newest = tracker.newest or epoch_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
                 committed = await idle_timer.next_decision(tracker)
                 if committed is None:
@@ -217,14 +225,19 @@ class Operator:
     async def _close(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Close a call with an OK. The first OK per compensation key (an undo's idempotency key) is what counts.
+        """Close a call with an OK, starting a new epoch only if it cannot be closed in the current one.
 
-        1. Send the OK in the live epoch. It closes the call if that epoch is newer than the latest late effect.
-        2. Otherwise start a new epoch, with a reason code that makes compensators ignore it, and repeat step 1.
+        An OK covers only the effects that were known when its epoch started, so a later result requires a new epoch.
+        That epoch has the reason code OPERATOR_EPOCH, which tells compensators not to run the undo.
 
-        Step 2 runs only when required, so it always creates a new compensation key, and racing operators end up in the
-        same epoch, where the first wins. If each started an epoch, the loser's stale OK could be the first under their
-        shared key.
+        Always starting an epoch would be simpler, but is wrong if two operators race:
+
+        1. Ann starts epoch 3 to keep the effect. Bob starts epoch 4 to declare it undone.
+        2. Ann's OK is rejected as stale, and Bob's closes the call.
+        3. But the call's record stores the first OK for an undo, even a stale one, and with no late result between them
+           both epochs are attempts at the same undo. The record would say "kept".
+
+        Here both operators send their OK in the same epoch, so the one that is stored is also the one that is accepted.
         """
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
@@ -238,24 +251,25 @@ class Operator:
             tracker = _ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
                 if needs_new_epoch:
-                    response = await self._send_fence(tracker, state, ReasonCode.OPERATOR_EPOCH)
+                    response = await self._start_undo_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
                 else:
                     response = await self._send_ok(tracker, state, reason, execution_id)
-                if tracker.terminal is None:
+                if tracker.final_decision is None:
                     await self._raise_if_closed(response)
                 yield response
-                if tracker.terminal is not None:
-                    if tracker.terminal is not response:
-                        yield tracker.terminal
+                if tracker.final_decision is not None:
+                    if tracker.final_decision is not response:  # another client's event came first
+                        yield tracker.final_decision
                     return
-                # After a fence, send the OK. After an ineffective OK, fence, unless another client already has.
-                needs_new_epoch = not needs_new_epoch and response.decision.live_epoch == state.live_epoch
+                # An OK that left the call unresolved needs a newer epoch, unless another client has just started one.
+                has_sent_ok = not needs_new_epoch
+                needs_new_epoch = has_sent_ok and response.decision.live_epoch == state.live_epoch
                 state = response.decision
 
     async def _is_being_closed(self, state_response: CommittedDecision) -> bool:
         """Whether another operator has started an epoch to close a reported effect, but not yet sent the OK."""
         if state_response.decision.live_epoch == state_response.decision.committed_epoch:
-            return False
+            return False  # no epoch has started since the one in which the call closed
         transition = await find_last_transition(self._connection, state_response)
         return transition is not None and opens_operator_epoch(transition)
 
@@ -283,7 +297,8 @@ class Operator:
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """Query the call's state. Raises NoSuchCallError or NothingToResolveError.
 
-        A call that might have a reported effect is accepted, because only the response to a fence reveals that.
+        The response does not show reported effects, so any call that might have one is accepted. If it has none, the
+        processor rejects the request for a new epoch, and `_raise_if_closed` raises then.
         """
         event = build_state_query(call_id, self._name, self._connection.now_ms())
         state_response = await submit_event(self._connection, watch, event, self._decision_timeout_ms)
@@ -298,7 +313,8 @@ class Operator:
         now_ms = self._connection.now_ms()
         return Timeout(new_id(reason), state.call_id, state.live_epoch, state.incarnation, cause, self._name, now_ms)
 
-    async def _send_fence(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
+    async def _start_undo_epoch(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
+        """End the current epoch with a Timeout event. An operator's Timeout may exceed the call's limit on epochs."""
         event = self._build_timeout(state, Cause.OPERATOR, reason_code)
         return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
@@ -319,12 +335,16 @@ class Operator:
 
 
 class _ChangeTrackingWatch(Watch):
-    """Wraps a watch and records the latest state change, since a rejection does not show which event won a race."""
+    """Wraps a subscription to one call's decisions, and records the state changes that pass through it.
+
+    `submit_event` reads past other clients' decisions while it waits for its own. If its event is rejected, only those
+    show what happened to the call instead.
+    """
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self.newest: CommittedDecision | None = None
-        self.terminal: CommittedDecision | None = None
+        self.final_decision: CommittedDecision | None = None
         """The latest decision that ends the operator's request: it closes the call or reports another late effect."""
 
     def __exit__(self, *_: object) -> None:
@@ -335,7 +355,7 @@ class _ChangeTrackingWatch(Watch):
         if state_after(committed.decision) is not None:  # None: the decision changed nothing
             self.newest = committed
             if ends_call(committed.decision) or committed.decision.orphaned_effect:
-                self.terminal = committed
+                self.final_decision = committed
         return committed
 
 
@@ -369,7 +389,7 @@ def _waiting_since_ms(record: CallRecord) -> int:
 
 
 def _may_have_reported_effect(decision: Decision) -> bool:
-    """Whether the call closed without success, in which case a late success may have been reported since."""
+    """Whether the call closed (COMMITTED) as failed or undone, so that a late success may have been reported since."""
     return decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
 
 

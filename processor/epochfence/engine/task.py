@@ -1,17 +1,19 @@
-"""Decides the events of one partition, independently of where the log is stored.
+"""Decides the events of one partition in transactions, like a Kafka Streams task, on Kafka or on a file.
 
-The owner (process/worker.py or file/partition.py) drives a task through a series of transactions:
-1. `merge.offer` buffers the fetched records.
-2. `decide` applies them to the partition's state and writes one decision each to a `Sink`, such as a Kafka producer.
-3. `seal` writes the last decision with a checkpoint: the input offsets and a hash chain over inputs and decisions.
-4. `on_commit` makes the new state permanent, or `abort` restores the previous one.
+Each input record, such as a tool's result, updates the state of its call and produces one *decision*, such as
+"rejected: the call has timed out". The state, the decisions and the input offsets must advance together or not at all.
+The owner (process/worker.py or file/partition.py) drives each transaction:
 
-The *fold* (protocol/) is the reference implementation of the rules. The *fused path* (fused/) is a compiled shortcut
-for common records, with the same output. An encoded decision is a *body* followed by a *trailer*, which has the
-decision time and the optional checkpoint.
+1. `merge.offer` buffers the records fetched from the input topics.
+2. `decide` applies them to the state, and writes their decisions to a `Sink`, such as a Kafka producer.
+3. `seal` attaches a *checkpoint* to the last decision: the input offsets, and a hash chain over all inputs and
+   decisions. Any decision may turn out to be the last, so step 2 always holds the newest one back.
+4. The owner commits and calls `on_commit`, or calls `abort`, which restores the previous state.
 
-The *table* (the topic `epoch-table`) stores each call, open or *closed* (finished), and each *ledger* (a named list
-that clients append to). A *snapshot* is a Kafka header on a decision that lists the unfinished calls.
+The state's changelog is the *table*, the compacted topic `epoch-table`. It may lag, because a restart replays the
+decisions that it is missing, so most transactions only buffer their changes to it. In decision sequence numbers:
+
+    _table_seq (in the table)  <=  _committed_seq (committed)  <=  seq (decided)
 """
 
 from collections.abc import Iterable
@@ -61,9 +63,9 @@ class CommitResult(NamedTuple):
 
     table_changes: TableChanges
     decision_counts: dict[DecisionCountKey, int]
-    """Counts by (verdict, reason, orphaned_effect), excluding ledger decisions."""
+    """Counts by (verdict, reason, orphaned_effect), for decisions about calls only."""
     fallback_count: int
-    """Records decided by the fold rather than the fused path."""
+    """Records that the fast path did not decide."""
     doubt_resolutions: list[DoubtResolution]
     """One item per decision that resolved a call in doubt (one with no result, but possibly an effect)."""
     rejection_counts: dict[RejectionKind, int]
@@ -83,7 +85,7 @@ class TaskState:
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
     store: ClosedStore = field(default_factory=MemoryTable)
-    """The closed calls. The open ones are in `partition`."""
+    """The closed (finished) calls, in memory (`MemoryTable`) or on disk. The open ones are in `partition`."""
 
     @property
     def call_count(self) -> int:
@@ -98,8 +100,10 @@ class TaskState:
 class PartitionTask:
     """The state and the open transaction of one partition. Not thread-safe.
 
-    `fused` enables the fused path; the default is to use it if it is compiled. With `snapshots`, the sink must be a
-    SnapshotSink.
+    - `fused` enables the fast path, which decides common records straight from their bytes. The others fall back to
+      `Partition.decide`, which gives the same output. By default the fast path is used if it is compiled.
+    - `snapshots` periodically lists the unfinished calls in a Kafka header on a decision, so that readers need not scan
+      the whole log. The sink must then be a SnapshotSink.
     """
 
     def __init__(
@@ -124,30 +128,37 @@ class PartitionTask:
         self._partition = state.partition
         self._snapshots = snapshots
         self._snapshot_index = None if snapshots is None else snapshots.index
-        self._fused: FusedPath | None = None
+        self._fast_path: FusedPath | None = None
         if (is_compiled() if fused is None else fused) and state.partition.rules_version in SUPPORTED_RULES_VERSIONS:
-            self._fused = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
+            self._fast_path = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
+
+        # Transactional state: `on_commit` makes it permanent, and `abort` rewinds it.
         self._chain = state.chain
-        self._store = state.store
+        self._closed_store = state.store
         self._partition.attach_closed_store(state.store)
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
         self._held_body: bytes | None = None
-        """The newest decision, held back because the last one of a transaction must carry the checkpoint."""
+        """The newest decision, not written yet. It lacks its trailer: the decision time and the optional checkpoint."""
         self._held_key = b""
         self._pending_checkpoint: Checkpoint | None = None
+        """Set from `seal` until the commit or abort, and only if the transaction has decisions."""
         self._committed_checkpoint: Checkpoint | None = None
+
+        # How far the table lags, and the changes that it is missing.
         self._table_buffer = TableWriteBuffer()
         self._committed_seq = state.partition.seq
         self._table_seq = state.partition.seq
-        """The seq of the last decision that `epoch-table` contains."""
         self._backlog_bytes = 0
         """The size of the decisions written after `_table_seq`, including aborted ones."""
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
         self._table_changes = TableChanges({}, [])
+        """The calls that this transaction changed or expired. Set by `seal`."""
         self._changed_calls: list[ChangedCall] = []
         """`_table_changes` with cached encodings."""
+
+        # Statistics for the `CommitResult` of the open transaction.
         self._decision_counts: dict[DecisionCountKey, int] = {}
         self._fallback_count = 0
         self._doubt_resolutions: list[DoubtResolution] = []
@@ -155,6 +166,8 @@ class PartitionTask:
         self._escalated: list[tuple[str, int]] = []
         self._undo_detector = RepeatedUndoDetector()
         self._repeated_undos = 0
+
+        # Status.
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.call_count = state.call_count
@@ -169,8 +182,9 @@ class PartitionTask:
     @property
     def unfinished_records(self) -> Iterable[CallRecord]:
         """The open calls, and the closed ones whose side effect may still exist."""
+        # `calls` also holds ledgers, the named lists that clients keep in the log.
         in_memory = (record for key, record in self._partition.calls.items() if not is_ledger_key(key))
-        return chain(in_memory, self._store.iter_lingering_calls())
+        return chain(in_memory, self._closed_store.iter_lingering_calls())
 
     @property
     def stream_time_ms(self) -> int:
@@ -218,8 +232,8 @@ class PartitionTask:
         self.blocked_by = None
         records = self.merge.take(limit)
         trailer = self._encoder.encode_trailer(now_ms, None)  # no checkpoint
-        if self._fused is not None:
-            self._fused.begin_batch()
+        if self._fast_path is not None:
+            self._fast_path.begin_batch()
         byte_limit = self._backlog_bytes + available_bytes
         count = 0
         while count < len(records) and self._backlog_bytes < byte_limit:
@@ -228,17 +242,17 @@ class PartitionTask:
             count += 1
         if count < len(records):
             self.merge.put_back(records[count:])
-        if self._fused is not None:
-            self._fused.drain_counts_into(self._decision_counts)
+        if self._fast_path is not None:
+            self._fast_path.drain_counts_into(self._decision_counts)
         return count
 
     def _decide_one(self, record: InputRecord, trailer: bytes, sink: Sink) -> bool:
         """Decide a record. Return False if its schema is unavailable."""
         key, value = record.key, record.value
-        if self._fused is not None and key is not None and value is not None:
-            # The detector of repeated undos needs a Decision object, which only the fold creates.
-            needs_fold = record.input_index == _COMPENSATIONS and self._undo_detector.may_be_relevant(key, value)
-            body = None if needs_fold else self._fused.decide(record, key, value)
+        if self._fast_path is not None and key is not None and value is not None:
+            # The detector of repeated undos needs a Decision object, which the fast path does not create.
+            needs_fallback = record.input_index == _COMPENSATIONS and self._undo_detector.may_be_relevant(key, value)
+            body = None if needs_fallback else self._fast_path.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
                 self._add_decision(key, body, trailer, sink)
@@ -248,12 +262,12 @@ class PartitionTask:
         except ClusterError as error:
             self.blocked_by = error
             return False
-        decision = self._fold(record, event)
+        decision = self._decide_by_fallback(record, event)
         self._add_input(record)
         self._add_decision(decision.call_id.encode(), self._encoder.encode_for_chain(decision), trailer, sink)
         return True
 
-    def _fold(self, record: InputRecord, event: Event | None) -> Decision:
+    def _decide_by_fallback(self, record: InputRecord, event: Event | None) -> Decision:
         event_id = "" if event is None else event.event_id
         topic = self._topic_metadata.input_topics[record.input_index]
         source = Input(topic, self.partition_id, record.offset, record.timestamp_ms, event_id)
@@ -271,7 +285,8 @@ class PartitionTask:
             self._escalated.append((decision.call_id, decision.live_epoch))
         if record.input_index == _COMPENSATIONS and self._undo_detector.observe(decision):
             self._repeated_undos += 1
-        if decision.call_seq or not is_ledger_decision(decision):  # a nonzero `call_seq` already rules out a ledger
+        # Count only decisions about calls. Testing `call_seq` first is a shortcut: it is always 0 for a ledger.
+        if decision.call_seq or not is_ledger_decision(decision):
             decision_kind = decision.verdict, decision.reason, decision.orphaned_effect
             self._decision_counts[decision_kind] = self._decision_counts.get(decision_kind, 0) + 1
         return decision
@@ -314,29 +329,38 @@ class PartitionTask:
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
         """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        Stream time is capped at `now_ms`, the wall clock. `with_table` also flushes the buffered changes to
-        `epoch-table`, even without new decisions. Returns the number of call records written.
+        Stream time is capped at `now_ms`, the wall clock. Returns the number of call records written to the table:
+
+        | new decisions | `with_table` | written to the table                                          |
+        |---------------|--------------|---------------------------------------------------------------|
+        | yes           | True         | the buffered and the new changes, with the new checkpoint     |
+        | yes           | False        | nothing; `on_commit` buffers the new changes                  |
+        | no            | True         | if it lags: the buffered changes, with the last checkpoint    |
+        | no            | False        | nothing                                                       |
+
+        New changes are also staged in the store of closed calls, which applies them on every commit. A store on disk
+        survives a restart and must never be ahead of the table, so with one, `with_table` is always taken as True.
         """
         if self._held_body is not None:
-            self._end_transaction(now_ms, sink)
-        # A disk store is updated on every commit and must never be ahead of the topic, so the write cannot be deferred.
-        self._writes_table = with_table or not isinstance(self._store, MemoryTable)
+            self._seal_decisions(now_ms, sink)
+        self._writes_table = with_table or not isinstance(self._closed_store, MemoryTable)
         checkpoint = self._pending_checkpoint or self._committed_checkpoint
         has_table_changes = self._pending_checkpoint is not None or self.is_table_behind
-        if self._pending_checkpoint is not None and isinstance(self._store, MemoryTable):
-            self._store.stage_changes(self._changed_calls)
+        if self._pending_checkpoint is not None and isinstance(self._closed_store, MemoryTable):
+            self._closed_store.stage_changes(self._changed_calls)
         if not self._writes_table or not has_table_changes or checkpoint is None:
             return 0
         changes = self._table_buffer.with_changes(self._changed_calls)
         rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
-        if self._pending_checkpoint is not None and not isinstance(self._store, MemoryTable):
+        if self._pending_checkpoint is not None and not isinstance(self._closed_store, MemoryTable):
+            # The store on disk is staged only now, because it reuses the encoded rows.
             rows = list(rows)
-            self._store.stage(self._table_changes, rows)
+            self._closed_store.stage(self._table_changes, rows)
         for key, value in rows:
             sink.write_table_row(self.partition_id, key, value)
         return len(changes)
 
-    def _end_transaction(self, now_ms: int, sink: Sink) -> None:
+    def _seal_decisions(self, now_ms: int, sink: Sink) -> None:
         self._table_changes = self._partition.end_transaction(now_ms, self._parameters)
         self._changed_calls = to_changed_calls(self._table_changes)
         self._pending_checkpoint = self._build_checkpoint()
@@ -375,6 +399,7 @@ class PartitionTask:
             retention_ms=partition.parameters.retention_ms,
             max_body_bytes=partition.parameters.max_body_bytes,
             chain=self._chain.compute_next_head(),
+            # The link to the previous checkpoint, which rules version 1 does not have.
             continues=self._chain.head.decisions if partition.rules_version > 1 else None,
         )
 
@@ -396,9 +421,9 @@ class PartitionTask:
         )
         self._begin_transaction()
         if self._pending_checkpoint is not None:
-            self._store.commit()  # before the partition drops closed calls from memory
+            self._closed_store.commit()  # before the partition drops closed calls from memory
             self._partition.commit()
-            self.call_count = len(self._partition.calls) + self._store.closed_count
+            self.call_count = len(self._partition.calls) + self._closed_store.closed_count
             self._chain.commit(self._pending_checkpoint.chain)
             self._committed_offsets = list(self._next_offsets)
             self._committed_seq = self._pending_checkpoint.seq
@@ -409,7 +434,7 @@ class PartitionTask:
         """Restore the state of the last commit. The caller must fetch the inputs again from there."""
         has_decided = self.seq != self._committed_seq
         self._partition.abort()
-        self._store.abort()
+        self._closed_store.abort()
         self._chain.roll_back()
         self._next_offsets = list(self._committed_offsets)
         self._held_body = None
@@ -428,9 +453,9 @@ class PartitionTask:
         self._escalated = []
         self._rejection_counts = {}
         self._repeated_undos = 0
-        if self._fused is not None:
+        if self._fast_path is not None:
             # Discard any counts left by an exception in `decide`.
-            self._fused.drain_counts_into({})
+            self._fast_path.drain_counts_into({})
 
 
 Committed = CommitResult  # its name in the releases up to 0.3.0

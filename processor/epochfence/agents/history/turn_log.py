@@ -1,15 +1,21 @@
-"""Record turn boundaries in a conversation's ledger, and find where to start looking for lost calls.
+"""Record where chat turns start and end, so that a later turn knows which tool calls the model has already seen.
 
-The ledger is an append-only list of calls and `TurnMark`s, and a *bookmark* is a cursor into it. An application may
-*declare* two ids: `turn`, and `after`, the last turn it has stored. Without them, `TextReceipts` infers turns from
-message text. A *turn* is a user message and the work on it; it `is_unanswered` until the model first replies. A *lost*
-call is missing from the chat history. A ledger's *head* has its entry count, and is None if the log has no ledgers.
+A *turn* is one user message and the agent's work on it. Suppose turn A books a seat and replies, and turn B books a
+hotel and crashes. The application stores only the text of finished turns, so turn C's history has neither call. The
+model must be told about the hotel, or it may book it again, but not about the seat, which it dealt with in A.
 
-1. If the history has a bookmark, start there.
-2. Otherwise use the bookmark recorded at the end of the turn `after`. If that turn was interrupted or is the current
-   one, fall back to its predecessor.
-3. A call belongs to the current request only if it has the same turn id. A retry gets all such calls after the user
-   message, even if the history already has them before it.
+So the conversation's *ledger*, an append-only list in the log, holds turn boundaries as well as calls. The end of a
+turn stores a *bookmark*, which says how much of the ledger the model had seen:
+
+    1 start of A | 2 book_seat | 3 end of A, bookmark 2 | 4 start of B | 5 book_hotel | 6 start of C
+
+1. Before each model request, `MissedCallsReader` calls `begin_reading`. For C, that writes entry 6 and returns A's
+   bookmark, so the reader finds only `book_hotel`.
+2. The reader works out which turn each call belongs to (`can_compare_ids`, `is_in_current_turn`, `adopt`).
+3. After the model's final reply, `restoring.end_turn` calls `end`.
+
+Step 1 must know that A is the last stored turn. The application can *declare* that, with the options
+`turn="C", after="A"`. Otherwise `TextReceipts` recognizes A by digests of its messages.
 """
 
 import asyncio
@@ -31,7 +37,11 @@ log = Logger()
 
 
 class TurnLog:
-    """Serves one model request, on the fence's event loop only. Writes raise SupersededError in a replaced run."""
+    """Reads and writes turn boundaries for one model request. Use it only on the fence's event loop.
+
+    `bookmark` is the one that the chat history carries, if any. A `LedgerHead` has the ledger's current length. Methods
+    return None in its place while an upgrade holds the processor at a rules version that has no ledgers.
+    """
 
     def __init__(self, call_log: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
         self._call_log = call_log
@@ -40,88 +50,87 @@ class TurnLog:
         self._turn = turn
         self._bookmark = bookmark
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
-        self._mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
-        self._rolled_back_by_turn: dict[str, set[str]] = {}
-        """For each turn visited under rule 2: the call_ids rolled back since its latest attempt started."""
+        self._start_mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
+        """An undeclared turn goes by the framework's message id. None if that is missing too: no marks are written."""
+        self._later_rollbacks_by_turn: dict[str, set[str]] = {}
+        """For each turn that `_trace_stored_turns` visited, the call_ids rolled back after the turn's newest mark."""
         self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
 
+    async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
+        """Call `begin`, and return (head, bookmark to read from). Without a bookmark, the entire ledger is to be read.
+
+        `has_open_calls` says that the history has tool calls without results.
+        """
+        if self._bookmark is not None:
+            return await self.begin(), self._bookmark
+        if self._turn.is_declared:
+            head = await self.begin()
+            if head is None or head.count == 1:  # the only entry is this turn's start
+                return head, None
+            return head, await self._trace_stored_turns(head) or await self.receipts.find_bookmark()
+        if has_open_calls:
+            # Their results must be filled in, and a bookmark found by text could lie beyond those calls.
+            return await self.begin(), None
+        head, bookmark = await asyncio.gather(self.begin(), self.receipts.find_bookmark())
+        return head, bookmark
+
     async def begin(self) -> LedgerHead | None:
-        """Return the ledger head. On a turn's first request, record the turn's start in the same round trip."""
-        if run := self._turn.run:  # an exclusive run: a newer one in the conversation replaces it
-            return await self.begin_run() or await run.check()
-        is_first = self._turn.is_unanswered or (self._turn.is_declared and self._bookmark is None)
-        if self._mark is not None and is_first:
-            return await self._ledger.append(self._mark)
+        """Return the ledger's head. On a turn's first request, record the turn's start in the same round trip."""
+        if exclusive_run := self._turn.run:
+            return await self.begin_run() or await exclusive_run.check()
+        awaits_first_reply = self._turn.is_unanswered
+        # If the model's provider stores the history, there may be no user message to show that a turn has started.
+        may_be_first_request = awaits_first_reply or (self._turn.is_declared and self._bookmark is None)
+        if self._start_mark is not None and may_be_first_request:
+            return await self._ledger.append(self._start_mark)
         return await self._ledger.fetch_head()
 
     async def begin_run(self) -> LedgerHead | None:
-        """Start the turn's exclusive run. Return None if it has already started."""
-        assert self._turn.run is not None
-        assert self._mark is not None
-        return await self._turn.run.begin(self._call_log, self._conversation, self._mark)
+        """Record the start of a turn that is run with `exclusive=True`. Return None if this run has already done so.
 
-    async def _append(self, mark: TurnMark) -> LedgerHead | None:
-        run = self._turn.run
-        if run is not None and run.has_begun_in(self._call_log):
-            return await run.append_if_current(mark)
-        return await self._ledger.append(mark)
-
-    async def adopt(self, call_ids: Sequence[str]) -> None:
-        """Assign calls that have no turn id to the current turn, so that rolling it back includes them."""
-        if call_ids and self._mark is not None and self._mark.is_declared:
-            await self._append(replace(self._mark, adopted_call_ids=tuple(call_ids)))
-
-    async def end(self, reply: str | None) -> None:
-        """Record the end of the turn. Pass the model's final text as `reply` if it is not in the history yet."""
-        if self._mark is None:
-            head = await self._ledger.fetch_head()
-        else:
-            head = await self._append(replace(self._mark, is_end=True, bookmark=self._bookmark))
-        if not self._turn.is_declared:
-            await self.receipts.record_end(head, self._bookmark, reply)
-
-    async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
-        """Call `begin`, and return (head, bookmark to read from).
-
-        With no bookmark and no declared ids, a history that has calls without results is compared with the entire
-        ledger, so that those results can be filled in.
+        The run thereby takes over the conversation. In older exclusive runs, `ExclusiveRun.check` and all further
+        writes of marks raise SupersededError.
         """
-        if self._bookmark is not None or (has_open_calls and not self._turn.is_declared):
-            return await self.begin(), self._bookmark
-        if not self._turn.is_declared:
-            head, start = await asyncio.gather(self.begin(), self.receipts.find_bookmark())
-            return head, start
-        head = await self.begin()
-        if head is None or head.count == 1:  # the only entry is this turn's mark
-            return head, None
-        return head, await self._find_stored_turn_bookmark(head) or await self.receipts.find_bookmark()
+        assert self._turn.run is not None
+        assert self._start_mark is not None
+        return await self._turn.run.begin(self._call_log, self._conversation, self._start_mark)
 
-    async def _find_stored_turn_bookmark(self, head: LedgerHead) -> str | None:
-        """Follow the `after` links back to a finished turn and return its bookmark, if any (rule 2)."""
-        assert self._mark is not None
-        current_turn = self._mark.turn
-        target_turn = self._mark.previous_turn
-        has_other_turns = False
-        rolled_back = set()
+    async def _trace_stored_turns(self, head: LedgerHead) -> str | None:
+        """Return the bookmark of the last stored turn that finished, and record the rollbacks seen on the way to it.
+
+        Start with the turn that `after` names (a mark's `previous_turn`), and look at its newest mark. Move on to that
+        mark's own `previous_turn` in two cases:
+
+        - The mark has no bookmark, as when the turn was interrupted. The model may not have seen that turn's calls.
+        - The turn is the current one, being retried. Its bookmark would hide the calls of the earlier attempt.
+        """
+        assert self._start_mark is not None
+        current_turn = self._start_mark.turn
+        stored_turn = self._start_mark.previous_turn
+        expects_stored_turn = False
+        rolled_back_ids = set()
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for record in entries:
                 entry = record.entry
-                if target_turn is None:
+                if stored_turn is None:
                     return None
                 if isinstance(entry, CallRolledBack):
-                    rolled_back.add(entry.call_id)
+                    rolled_back_ids.add(entry.call_id)
                 if not isinstance(entry, TurnMark) or entry.agent != self._agent:
                     continue
-                if entry.is_declared and entry.turn != current_turn and entry.previous_turn != target_turn:
-                    has_other_turns = True
-                if entry.turn != target_turn:
+                # The stored turn may rightly be missing because it is older than the ledger. But then the other
+                # declared turns here should be unstored ones, which name the same `after`.
+                if entry.is_declared and entry.turn != current_turn and entry.previous_turn != stored_turn:
+                    expects_stored_turn = True
+                if entry.turn != stored_turn:
                     continue
-                self._rolled_back_by_turn[entry.turn] = set(rolled_back)
+                self._later_rollbacks_by_turn[entry.turn] = set(rolled_back_ids)
                 if entry.bookmark is not None and entry.turn != current_turn:
                     return entry.bookmark
-                target_turn = entry.previous_turn
-        if has_other_turns and not self._rolled_back_by_turn:  # the turn `after` was never found
+                stored_turn = entry.previous_turn
+        has_found_stored_turn = bool(self._later_rollbacks_by_turn)
+        if expects_stored_turn and not has_found_stored_turn:
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
                 what_to_do="pass the id that the newest stored turn had as `turn`",
@@ -129,27 +138,52 @@ class TurnLog:
         return None
 
     async def fetch_earlier_attempt_ids(self, head: LedgerHead) -> set[str]:
-        """Return the call_ids that the model requested under the current turn id, since the turn `after`."""
-        assert self._mark is not None
+        """Return the call_ids that the model requested in earlier attempts at this turn, since the last stored turn."""
+        assert self._start_mark is not None
+        current_turn = self._start_mark.turn
+        stored_turn = self._start_mark.previous_turn
         call_ids = set()
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for record in entries:
                 entry = record.entry
-                if isinstance(entry, TurnMark) and entry.turn == self._mark.previous_turn != self._mark.turn:
+                if isinstance(entry, TurnMark) and entry.turn == stored_turn and stored_turn != current_turn:
                     break
-                is_current = isinstance(entry, CallRequested) and entry.turn_id == self._mark.turn
-                if is_current and not entry.tool_depth:  # not nested in a fenced tool
+                is_current = isinstance(entry, CallRequested) and entry.turn_id == current_turn
+                if is_current and not entry.tool_depth:  # skip the calls that other tools made
                     call_ids.add(entry.call_id)
         return call_ids
 
     def is_undone_since_stored(self, logged: Seen) -> bool:
-        """Return whether the call was rolled back after its turn, whose stored text may still claim success."""
-        return logged.call.call_id in self._rolled_back_by_turn.get(logged.request.turn_id or "", ())
+        """Return whether the call was rolled back after its turn, whose stored text may still claim success.
+
+        Call `begin_reading` first: it collects these rollbacks when it searches for a declared turn's bookmark.
+        """
+        return logged.call.call_id in self._later_rollbacks_by_turn.get(logged.request.turn_id or "", ())
 
     def can_compare_ids(self, logged: Seen) -> bool:
         """Return whether turn ids alone can decide if the call belongs to the current turn."""
         return self._turn.is_declared and bool(logged.request.is_turn_declared or self.is_in_current_turn(logged))
 
     def is_in_current_turn(self, logged: Seen) -> bool:
-        return self._mark is not None and logged.request.turn_id == self._mark.turn
+        return self._start_mark is not None and logged.request.turn_id == self._start_mark.turn
+
+    async def adopt(self, call_ids: Sequence[str]) -> None:
+        """Assign calls that have no turn id to the current turn, so that rolling it back includes them."""
+        if call_ids and self._start_mark is not None and self._start_mark.is_declared:
+            await self._append_mark(replace(self._start_mark, adopted_call_ids=tuple(call_ids)))
+
+    async def end(self, reply: str | None) -> None:
+        """Record the end of the turn. Pass the model's final text as `reply` if it is not in the history yet."""
+        if self._start_mark is None:
+            head = await self._ledger.fetch_head()
+        else:
+            head = await self._append_mark(replace(self._start_mark, is_end=True, bookmark=self._bookmark))
+        if not self._turn.is_declared:
+            await self.receipts.record_end(head, self._bookmark, reply)
+
+    async def _append_mark(self, mark: TurnMark) -> LedgerHead | None:
+        exclusive_run = self._turn.run
+        if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
+            return await exclusive_run.append_if_current(mark)
+        return await self._ledger.append(mark)

@@ -1,14 +1,22 @@
 """Routes JSON-RPC messages between one MCP client and its upstream server.
 
-The daemon creates a `Session` per client. Calls to fenced tools are diverted to a `SessionFence`, which logs each call,
-sends it with `Session.request`, and decides what the client receives. Everything else passes through.
+If `book_room` times out, the server may still make the booking. The proxy guards against that for the tools that are
+configured as *fenced*: the client gets an error at once, while a `SessionFence` (the *fence*) waits for the late result
+in order to undo the booking. All other traffic passes through. The proxy's daemon drives one `Session` per client:
 
-A fenced call can stay open at the server after the client has its response. If `book_room` times out, the client gets
-an error at once, while the fence waits for the late result in order to undo the booking. So the session tracks
-responses owed to the client (`_handlers`) separately from those owed by the server (`_sent_requests`).
+1. It passes each line from the client to `handle_client_line`, which forwards it or starts `_handle_fenced_call`.
+2. The fence logs the call, sends it to the server with `request`, and decides what the client receives.
+3. `relay` reads the server's output. It hands each response to the waiting `request`, or else to the client.
+4. When the client's input ends, `handle_client_eof` waits for late results before it closes the server's input.
+
+A fenced call is thus open on two sides, and either can end first. Its id is taken for as long as one is open:
+
+                                            call      sent      timeout      late result
+    owed to the client (`_handlers`)        |-------------------|
+    owed by the server (`_sent_requests`)             |----------------------|
 
 MCP 2026-07-28 is *sessionless*: it has no `initialize`, and each request describes its sender in `_meta`. It also lets
-a server respond with a *task*, a handle to a long-running call that is polled with `tasks/get`.
+a server respond with a *task*, a handle to a long-running call that is polled with `tasks/get`. "Task" means that here.
 """
 
 import asyncio
@@ -46,14 +54,17 @@ class SignInNeededError(EpochfenceError):
 
 
 class Account(NamedTuple):
-    """Identifies a client's backend account by digests of its environment and credentials (see `fence.accounts`)."""
+    """Identifies whose data a client acts on, so that one user's call is never undone with another's credentials.
+
+    The proxy can only infer this from the client's environment or headers, so `fence.accounts` makes several digests.
+    """
 
     name: str = ""
-    """Digest of the identifying values, or empty if there are none. Different names mean different accounts."""
+    """Covers credentials and addresses, like GITHUB_TOKEN; empty without any. If it differs, so do the accounts."""
     environment: str = ""
-    """Digest of every value that might matter. Equal digests mean the same account."""
+    """Also covers whatever else might matter, like the working directory. If it is equal, so are the accounts."""
     stable_name: str = ""
-    """Like `name`, but unaffected by token rotation. Equal digests may mean the same account."""
+    """`name` without the secrets, so it survives token rotation. If it is equal, the accounts may be."""
     full_environment: str = ""
     """Digest of all variables, set only if the account is inferred from variable names. Never stored."""
     legacy_environment: str | None = None
@@ -184,36 +195,46 @@ class Session:
         self._server = server
         self._fence = fence
         self._write_to_client = write_to_client
+
+        # Work in progress.
         self._sent_requests: OpenRequests[SentRequest] = OpenRequests()
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
         self._handlers: dict[object, asyncio.Task[None]] = {}
-        """The asyncio task handling each client request that was diverted to the fence, by request id."""
+        """The handler of each client request that was diverted to the fence, by request id."""
         self._server_requests = _ServerInitiatedRequests()
         self._proxy_request_count = 0
         self._background = RunningTasks()
-        self.last_call_s = 0.0
-        """Event loop time of the client's most recent fenced call."""
-        self._last_call_end_s = 0.0
+
+        # Activity of the two peers. Times are those of the event loop.
         self.started_at_s = asyncio.get_running_loop().time()
-        self.handshake_request_id: object = None
-        """The id of the client's `initialize` or `server/discover`. Cleared by any output from the server."""
+        self.last_call_s = 0.0
+        """When the client's most recent fenced call arrived."""
+        self._last_call_end_s = 0.0
         self.presence = ClientPresence()
         self.is_alive = True
         """False once the server has exited."""
-        self.is_over_http = False
-        self.account = Account()
+
+        # Learned from the messages that pass through.
+        self.handshake_request_id: object = None
+        """The id of the client's `initialize` or `server/discover`. Cleared by any output from the server."""
         self.initialize_params: RpcMessage | None = None
         self.sender_meta: dict[str, Any] = {}
         """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
-        self.tools: dict[str, ListedTool] = {}  # from `tools/list` responses
-        self.tasks: dict[str, TrackedTask] = {}
-        """MCP tasks of fenced calls, by id. Shared among an account's sessions, because a task can outlive one."""
-        self.active_tasks: set[TrackedTask] = set()
-        """The MCP tasks still running on this session's server."""
+        self.tools: dict[str, ListedTool] = {}
         self._passthrough_task_ids: deque[str] = deque(maxlen=_MAX_PASSTHROUGH_TASKS)
         """Recent tasks whose requests bypass the fence. Needed because a new server may reuse a fenced task's id."""
+
+        # Filled by the fence while it runs calls.
+        self.tasks: dict[str, TrackedTask] = {}
+        """Tasks of fenced calls, by id. They can outlive a session, so the daemon assigns one dict per account."""
+        self.active_tasks: set[TrackedTask] = set()
+        """The tasks still running on this session's server."""
         self.on_progress: dict[object, Callable[[RpcMessage], None]] = {}
         """Progress callbacks of fenced calls, by progress token."""
+
+        # Set by the daemon before the first message.
+        self.is_over_http = False
+        self.account = Account()
         self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
         """Called with `tools` when the client receives the last page of `tools/list`."""
         self.on_unfenced_response: Callable[[str, float, ServerResponse], None] = lambda *_: None
@@ -318,7 +339,7 @@ class Session:
         method = message.get("method")
         params = get_object(message, "params")
         if method == "notifications/cancelled":
-            return self._is_fenced_id(params.get("requestId"))
+            return self._is_id_held_by_fence(params.get("requestId"))
         # Skip notifications and responses. A response's id was chosen by the server and may equal a fenced call's.
         if method is None or "id" not in message:
             return False
@@ -327,17 +348,23 @@ class Session:
             return True
         if method in _TASK_METHODS and self._may_be_fenced_task(params):
             return True
-        return self._is_fenced_id(message["id"])
+        return self._is_id_held_by_fence(message["id"])
 
-    def _is_fenced_id(self, request_id: object) -> bool:
-        """Return whether a response with this id is pending from the fence, or from the server to the fence."""
+    def _is_id_held_by_fence(self, request_id: object) -> bool:
+        """Return whether the fence still awaits or owes a response with this id.
+
+        A request whose cancellation went to the server does not count, because the server may never respond to it.
+        """
         sent = self._sent_requests.get(request_id)
-        if sent is None:
+        if sent is None:  # not sent yet, or the server has already responded
             return rpc.is_valid_id(request_id) and request_id in self._handlers
         return not sent.is_passthrough and not sent.is_cancelled
 
     def _may_be_fenced_task(self, params: RpcMessage) -> bool:
-        """Return whether `params["taskId"]` may belong to a fenced call. Only MCP 2026-07-28 tasks can."""
+        """Return whether `params["taskId"]` may belong to a fenced call. Only sessionless clients have such tasks.
+
+        An id that is missing from `tasks` may still be fenced, because a restart of the daemon empties that dict.
+        """
         task_id = params.get("taskId")
         if task_id is None or str(task_id) in self._passthrough_task_ids:
             return False
@@ -400,7 +427,7 @@ class Session:
         if not rpc.is_valid_id(request_id) or request_id in self._handlers:
             # Respond with a null id. Otherwise the client would think that the running call with this id failed.
             await self._send_error(None, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
-        elif self._is_fenced_id(request_id):
+        elif self._is_id_held_by_fence(request_id):
             # The server's response would be mistaken for the late result of the fenced call with the same id.
             await self._send_error(request_id, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
         elif message["method"] in _TASK_METHODS:
@@ -507,16 +534,23 @@ class Session:
             self.set_task_routing(task_id, is_passthrough=sent is None or sent.is_passthrough)
         if sent is None:
             return response.line
-        if sent.method == "tools/list" and isinstance(definitions := response.result.get("tools"), list):
-            self.tools |= {str(tool.get("name")): parse_tool(tool) for tool in definitions if isinstance(tool, dict)}
-            if sent.is_passthrough and not response.result.get("nextCursor"):
-                self.on_tools(self.tools)
+        if sent.method == "tools/list":
+            self._record_listed_tools(sent, response)
         if sent.response_future is not None:
             if not sent.response_future.done():
                 sent.response_future.set_result(response)
             return None
-        if sent.method != "tools/call":
-            return response.line
+        if sent.method == "tools/call":
+            return self._complete_passthrough_call(sent, response)
+        return response.line
+
+    def _record_listed_tools(self, sent: SentRequest, response: ServerResponse) -> None:
+        if isinstance(definitions := response.result.get("tools"), list):
+            self.tools |= {str(tool.get("name")): parse_tool(tool) for tool in definitions if isinstance(tool, dict)}
+            if sent.is_passthrough and not response.result.get("nextCursor"):
+                self.on_tools(self.tools)
+
+    def _complete_passthrough_call(self, sent: SentRequest, response: ServerResponse) -> bytes:
         self._record_call_end()
         self.on_unfenced_response(sent.tool, asyncio.get_running_loop().time() - sent.sent_at_s, response)
         return self._fence.add_notices(self, sent.request_id, response.line)
@@ -561,7 +595,10 @@ class Session:
             self._passthrough_task_ids.remove(task_id)
 
     async def _forward_untracked_task_completion(self, notification: RpcMessage) -> None:
-        """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call."""
+        """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call.
+
+        The server's "completed" would otherwise report success for a call that the fence has aborted.
+        """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):  # the client can still poll
             task = await self._fence.find_untracked_task(self, str(notification["params"]["taskId"]))
             if task is not None:
