@@ -1,11 +1,16 @@
-"""Turn the logged result of a fenced call (`Ended`) into what its caller receives: a value or an exception.
+"""Turn the logged outcome of a tool call into what its caller receives: a value or an exception.
 
-The first `book(12)` runs the function, so its own return value or exception is at hand. A duplicate does not run it,
-and both are rebuilt from the log. A call without a result raises `NotDone`, whose message is written for the model.
+The first `book(12)` runs the function, so its return value or exception is at hand. A duplicate, such as a retry after
+a crash, does not run it. It should still behave the same, so its value or exception is rebuilt from the log.
 
-A call is *direct* if the model requested this very tool. An *interrupt* (stored as "asks") is what a tool raises or
-returns to request user input. `Committed` is a success, and `Failed` is a failure that had no effect.
-`stored` is the logged payload: the value's JSON ("returned") and type metadata ("shape", "kind"), or an error.
+Each call has a `ResultConverter`, which `Fence` uses in two steps once the call has ended:
+
+1. `get_result` (or `get_sync_result`) returns the value of a call that succeeded (`Committed`). If the call failed
+   without an effect (`Failed`) or was aborted, it raises `NotDone`, whose message is written for the model.
+2. `Fence` catches that `NotDone`, and raises what `to_caller_error` makes of it. For a tool declared with
+   `no_effect=SoldOut`, that is the tool's own `SoldOut`, so that the caller's `except SoldOut` keeps working.
+
+Throughout, `stored` is the outcome's JSON payload, such as `{"returned": "booked"}`.
 """
 
 import sys
@@ -48,7 +53,17 @@ _WORKER_THREAD_WARNING = (
 
 
 class ResultConverter:
-    """Builds one call's return value or exception. `model_call` is the model's tool call directly around it, if any."""
+    """Builds one call's return value or exception.
+
+    While the call runs, `invocation` records what the function returns or raises in this process, and `waiter` what
+    the log reports about the call. The form of the result also depends on the caller:
+
+    | caller | `model_call` | `is_direct` |
+    |---|---|---|
+    | application code | None | False |
+    | the agent framework, as the model requested this very tool | the model's request | True |
+    | other code that handles a tool request of the model | the model's request | False |
+    """
 
     def __init__(
         self,
@@ -66,27 +81,30 @@ class ResultConverter:
         self._model_call = model_call
         self._is_direct = is_direct
         self._declared_error: BaseException | None = None
-        """An exception listed in the tool's `no_effect` option. The caller receives it instead of NotDone."""
+        """The failure's cause, if the tool's `no_effect` option declares it harmless. Saved for `to_caller_error`."""
         self.not_done: NotDone | None = None
+        """The error raised here or by `FencedCall`. Saved to be raised again if the agent framework swallows it."""
 
     def get_result(self, call_result: Ended) -> Any:
-        """Return the call's value, or raise the tool's interrupt or NotDone (see `to_caller_error`)."""
+        """Return the call's value, pass on its request for user input, or raise NotDone."""
         outcome = call_result.outcome
         self.warn_if_key_conflict()
         stored = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
-        # A value that matched the tool's `refused` predicate is logged as a failure, but is still returned.
-        if isinstance(outcome, Committed) or "refused" in stored:
+        if isinstance(outcome, Committed):
+            self._record_for_repeat_warning()
             return self._get_return_value(call_result, stored)
-        ran_here = call_result.run is not None
-        cause = self._invocation.error
-        if "asks" in stored and ran_here:
-            if cause is None:
+        if "refused" in stored:
+            # The value matched the tool's `refused` predicate. It is logged as a failure, but is still returned.
+            return self._get_return_value(call_result, stored)
+
+        needs_user_input = "asks" in stored
+        if needs_user_input and not _is_duplicate(call_result):
+            # The tool returned or raised its framework's signal to pause the agent, which must arrive unchanged.
+            if self._invocation.error is None:
                 return self._invocation.return_value
-            raise cause
-        if ran_here or cause is not None:
-            self._declared_error = cause if cause is not None and self._tool.declared_errors.covers(cause) else None
-        else:
-            cause = self._declared_error = deserialize_error(stored, self._tool.no_effect)
+            raise self._invocation.error
+
+        cause = self._record_failure_cause(call_result, stored)
         self.not_done = self.build_failure(call_result, cause)
         raise self.not_done from cause
 
@@ -104,26 +122,46 @@ class ResultConverter:
         if self._waiter.key_conflict is not None:
             warn_key_conflict(self._tool.name, self._waiter.key_conflict)
 
+    def _record_for_repeat_warning(self) -> None:
+        """Record the success in the enclosing step, so that an identical call in that step can be warned about."""
+        site = self._invocation.site
+        if site is not None and site.step.deduplicate:
+            site.step.returned.add(get_call_fingerprint(self._invocation.arguments))
+
+    def _record_failure_cause(self, call_result: Ended, stored: dict[str, Any]) -> BaseException | None:
+        """Return the tool's exception, if available, and save it as `_declared_error` if `no_effect` declares it."""
+        local_error = self._invocation.error
+        if _is_duplicate(call_result) and local_error is None:
+            # Only declared exceptions are rebuilt from the log.
+            self._declared_error = deserialize_error(stored, self._tool.no_effect)
+            return self._declared_error
+        is_declared = local_error is not None and self._tool.declared_errors.covers(local_error)
+        self._declared_error = local_error if is_declared else None
+        return local_error
+
     def _get_return_value(self, call_result: Ended, stored: dict[str, Any]) -> Any:
-        outcome = call_result.outcome
-        invocation = self._invocation
-        if isinstance(outcome, Committed):
-            if invocation.site is not None and invocation.site.step.deduplicate:
-                invocation.site.step.returned.add(get_call_fingerprint(invocation.arguments))  # to warn of a repeat
-            # The log may have accepted the result of a different attempt.
-            local_payload = invocation.success_payload
-            has_local_value = local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
-        else:
-            has_local_value = invocation.return_value is not UNSET
-        if has_local_value and (CONVERTED in stored or NOT_STORED in stored):  # the log cannot rebuild this object
-            return invocation.return_value
+        """Choose between the original object that the function returned here and a copy rebuilt from the log."""
+        has_original = self._has_original_value(call_result)
+        # For an object without a JSON form, the log has the output of a method such as `to_dict`, or nothing.
+        can_rebuild = CONVERTED not in stored and NOT_STORED not in stored
+        if has_original and not can_rebuild:
+            return self._invocation.return_value
         if NOT_STORED in stored:
-            self._raise_result_not_stored(call_result, stored[NOT_STORED])
-        # For an unannotated tool, application code always gets the JSON form, so that first runs and replays agree.
+            self._raise_result_not_stored(call_result, reason=stored[NOT_STORED])
+        # Without a return annotation, a duplicate gives application code plain JSON, such as a list for a tuple. The
+        # first call must do the same, or code that works at first would break on a retry.
         needs_json_form = self._model_call is None and not self._tool.forms["return"].is_annotated
-        if has_local_value and call_result.run is not None and not needs_json_form:
-            return invocation.return_value
-        return self._deserialize(stored, outcome.call_id)
+        if has_original and not _is_duplicate(call_result) and not needs_json_form:
+            return self._invocation.return_value
+        return self._deserialize(stored, call_result.outcome.call_id)
+
+    def _has_original_value(self, call_result: Ended) -> bool:
+        """Return whether the function returned the logged value here. The log may have accepted another attempt's."""
+        outcome = call_result.outcome
+        if not isinstance(outcome, Committed):
+            return self._invocation.return_value is not UNSET
+        local_payload = self._invocation.success_payload
+        return local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
 
     def _deserialize(self, stored: dict[str, Any], call_id: str) -> Any:
         rebuild = None if self._model_call is None else self._model_call.rebuild
@@ -135,7 +173,11 @@ class ResultConverter:
             raise ToolChangedError(f"{message}, but {error}", call_id) from None
 
     def _raise_result_not_stored(self, call_result: Ended, reason: str) -> NoReturn:
-        """A model gets a NotDone that reports the success. Application code would mistake that type for a failure."""
+        """Raise the error for a value that is neither at hand nor in the log.
+
+        For a success, a model gets a NotDone whose message says that the call succeeded. Code would take any NotDone
+        for a failure, so it gets AnswerNotStoredError instead.
+        """
         if self._is_direct or isinstance(call_result.outcome, Failed):
             self.not_done = self.build_failure(call_result, cause=None)
             raise self.not_done
@@ -171,6 +213,7 @@ class ResultConverter:
 
     def _get_no_effect_reason(self, stored: dict[str, Any]) -> str:
         """Return the stored message. If it was withheld from the log, fall back to the local exception."""
+        # Only an exception's payload has a "message" key, and a withheld message is stored as "".
         if stored.get("message") != "":
             return str(stored.get("message", "it was refused" if "refused" in stored else "it did not begin"))
         error = self._invocation.error
@@ -200,6 +243,11 @@ class ResultConverter:
         return error
 
 
+def _is_duplicate(call_result: Ended) -> bool:
+    """Return whether the outcome comes from a call that another request started."""
+    return call_result.run is None
+
+
 def is_in_database_transaction(tool: FencedTool) -> bool:
     """Return whether the calling thread is inside Django's `transaction.atomic()`, and warn once if so."""
     django = sys.modules.get("django.db")
@@ -225,7 +273,11 @@ def deserialize_result_for_model(
 def _deserialize_result(
     tool: FencedTool, stored: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None
 ) -> Any:
-    """Rebuild a result from its JSON. Raises ValueChangedError if the current return annotation would alter it."""
+    """Rebuild a result from its JSON. Raises ValueChangedError if the current return annotation would alter it.
+
+    The stored *shape* names the types that JSON loses, such as `{"dict": {"price": "Decimal"}}`. `for_framework` is set
+    if the result is for a model's tool request. `rebuild` then converts an unannotated result to the framework's type.
+    """
     codec = tool.forms["return"]
     json_value = stored.get("returned")
     shape = stored.get("shape")
@@ -233,7 +285,8 @@ def _deserialize_result(
     if CONVERTED in stored:  # only the output of a method such as `to_dict` was stored
         return decode_bytes(json_value, shape)
     if for_framework and isinstance(shape, list) and has_omitted_fields(shape):
-        # Of [shape, exact form, exact shape], use the first: the model sees secrets masked, as on the first run.
+        # A list holds the plain shape, followed by the data to restore the exact classes. That data lacks the secret
+        # fields. With the plain shape, the model sees them masked, as it did on the first run.
         shape = shape[0]
         type_tag = None
     if codec.is_annotated:

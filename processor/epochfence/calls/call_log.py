@@ -1,11 +1,17 @@
-"""Query the log for call states, ToolCall events and ledgers.
+"""Read the state that an agent's processes share through the log, and append to their shared lists.
 
-A ledger is a named append-only list in the log, through which replicas share state. Every ledger request returns its
-*head*: the entry count, the log's clock, and whether an append was accepted. `protocol.conventions.ledgers` defines the
-ledger names and entry types.
+A process may have to undo a booking that another one made before it crashed. All that it needs is in the log, and the
+call runtime and `epochfence undo` get it through a `CallLog`:
 
-The state types come from `clients.outcomes`; `Permit` means running, and `Committed` successful. A successful call is
-rolled back by a separate *undo call*, whose id is `to_undo_id(call_id)`.
+1. Which calls were made? `ledger` gives access to a *ledger*: a named append-only list, such as a conversation's calls.
+2. Did the booking succeed? `fetch_state` asks the processor, the service that decides every call's state.
+   `watch_states` also follows later changes.
+3. Was it undone already? A success is final, so its undo is logged as a separate *undo call*. `fetch_with_undo` returns
+   the states of both.
+4. What were its arguments? `fetch_tool_call` reads the event that opened the call.
+
+Finished calls expire, and their ids can then be used again. A call's *incarnation*, the offset of the event that opened
+it, tells such calls apart.
 """
 
 import asyncio
@@ -47,6 +53,7 @@ from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_for_key
 
 OpenedState = Permit | Committed | Failed | Compensating | Compensated | Escalated
+"""In this order: running, succeeded, failed without an effect, being undone, undone, handed to an operator."""
 CallState = OpenedState | Cancelled
 """Any state of a call in the log. `Cancelled` means cancelled before it opened."""
 
@@ -86,7 +93,7 @@ def parse_call_kind(call_id: str) -> str:
 def is_settled(state: CallState | None) -> bool:
     """Return whether neither the tool nor its undo has work left. A missing call (None) counts as settled."""
     if isinstance(state, Committed | Failed | Compensated):
-        return not state.unsettled  # set while the effect of another epoch is still being undone
+        return not state.unsettled  # set while the effect of another attempt is still being undone
     return state is None or isinstance(state, Cancelled | Kept)  # Kept: aborted, but an operator kept the effect
 
 
@@ -103,7 +110,16 @@ def require_known(response: CallState | Unknown) -> CallState:
 
 
 class CallLog:
-    """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond."""
+    """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond.
+
+    How long finished calls last is a setting of the processor, which this class learns from ledger responses:
+
+    | `retention_ms` | `guaranteed_retention_ms` | `expires_by_time` | `is_expiry_expected` |
+    |---|---|---|---|
+    | None: no response yet | 0 | True, to be safe | True on Kafka, False on SQLite |
+    | a duration | that duration | True | True |
+    | RETAIN_UNTIL_ARCHIVED_MS | the minimum age for archiving | False | False |
+    """
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
         self.connection = connection
@@ -111,20 +127,21 @@ class CallLog:
         self.answer_timeout_ms = answer_timeout_ms
         self.planner = Planner(connection, source, answer_timeout_ms=answer_timeout_ms)
         self._ledgers = Ledgers(connection, source, answer_timeout_ms=answer_timeout_ms)
+        self._tool_call_cache: dict[tuple[int, int], ToolCall] = {}
+        """Only the last ToolCall fetched, keyed by (partition, offset)."""
+
+        # What is known about the processor. `await_head` updates all of it from each ledger response.
         self._no_ledgers_until_s = -math.inf
         self._wall_clock_offset_ms = 0
         """How far the log's clock is ahead of this machine's."""
         self._loop_clock_offset_ms = -math.inf
         """The same offset from the event loop's monotonic clock."""
-        self._tool_call_cache: dict[tuple[int, int], ToolCall] = {}
-        """Only the last ToolCall fetched, keyed by (partition, offset)."""
         self.retention_ms: int | None = None
-        """The processor's setting. None until the first ledger response."""
         self.max_body_bytes: int | None = None
 
     @property
     def guaranteed_retention_ms(self) -> int:
-        """The age below which nothing can have expired. 0 until the first ledger response."""
+        """The age below which nothing can have expired."""
         if self.retention_ms == RETAIN_UNTIL_ARCHIVED_MS:
             return MIN_ARCHIVE_AGE_MS
         return self.retention_ms or 0
@@ -135,7 +152,7 @@ class CallLog:
 
     @property
     def expires_by_time(self) -> bool:
-        """False if the log is known to retain calls until they are archived, or does not support ledgers."""
+        """Whether ledgers may expire unless their retention is extended. Always False without `has_ledgers`."""
         return self.retention_ms != RETAIN_UNTIL_ARCHIVED_MS and self.has_ledgers
 
     @property
@@ -179,11 +196,11 @@ class CallLog:
         partition = partition_for_key(call_id.encode(), self.connection.partition_count)
         try:
             async with timeout(self.answer_timeout_ms / 1000):
-                committed = await self.connection.decision(partition, seq)
-                if committed.decision.call_id != call_id or committed.decision.status is None:
+                logged = await self.connection.decision(partition, seq)
+                if logged.decision.call_id != call_id or logged.decision.status is None:
                     return None
                 with CallHistory(self.connection, call_id, with_reason=False) as history:
-                    return require_known(await history.resolve_state(committed))
+                    return require_known(await history.resolve_state(logged))
         except LogError:
             return None
         except TimeoutError:
@@ -217,12 +234,16 @@ class CallLog:
         self, history: CallHistory, until_s: float = math.inf
     ) -> AsyncGenerator[CallState | None, None]:
         """Yield the state after each new decision, except state queries ("questions") and those without a state."""
-        while committed := await (history.next() if until_s == math.inf else wait_for_decision(history, until_s)):
-            if committed.decision.status is not None and not committed.decision.is_question:
-                yield require_known(await history.resolve_state(committed))
+        while logged := await (history.next() if until_s == math.inf else wait_for_decision(history, until_s)):
+            if logged.decision.status is not None and not logged.decision.is_question:
+                yield require_known(await history.resolve_state(logged))
 
     async def fetch_undo_refusal(self, state: OpenedState) -> str | None:
-        """Return why the undo was refused, as stored with its lease, or None. Earlier epochs' refusals do not count."""
+        """Return why the call's undo failed in a way that a retry cannot fix, or None.
+
+        The reason is stored with the lease that a process takes to run the undo. It applies to one *epoch*, the call's
+        generation counter. Once the call has moved on to a higher epoch, the refusal no longer counts.
+        """
         lease = await self.ledger(ledgers.undo_leases(to_call_ref(state))).fetch_newest_entry()
         if lease is None or (lease.refused_epoch is not None and lease.refused_epoch < state.epoch):
             return None
@@ -231,6 +252,7 @@ class CallLog:
     async def record_undo_refusal(self, call_ref: CallRef, epoch: int, reason: str) -> None:
         """Record that the undo was refused in this epoch, so retrying it is pointless."""
         leases = self.ledger(ledgers.undo_leases(call_ref))
+        # Compare-and-swap: start again if another process appends between the read and the write.
         while (head := await leases.fetch_head()) is not None:
             newest = await leases.read_newest_record(head)
             lease = UndoLeaseEntry() if newest is None else newest.entry
@@ -277,7 +299,10 @@ class CallLog:
 
     @property
     def has_ledgers(self) -> bool:
-        """False if the processor recently rejected a ledger request as unsupported."""
+        """False if the processor recently rejected a ledger request as unsupported.
+
+        That happens during an upgrade, while the processor is still held at a rules version that predates ledgers.
+        """
         return asyncio.get_running_loop().time() >= self._no_ledgers_until_s
 
     async def send_if_supported(self, send_request: Callable[[], Awaitable[LedgerHead]]) -> LedgerHead | None:
@@ -291,7 +316,7 @@ class CallLog:
             return None
 
     async def await_head(self, request: Awaitable[LedgerHead]) -> LedgerHead:
-        """Await a ledger response, and update the clock estimate and the log's limits from it.
+        """Await a ledger response (a *head*), and update the clock estimate and the log's limits from it.
 
         The log read its clock between `sent_ms` and `received_ms`, which bounds the offset on both sides. The previous
         estimate is only clamped to those bounds: if a slow response could set it back, the next lease or deadline
@@ -314,8 +339,8 @@ class CallLog:
 class TypedLedger(Generic[EntryType]):
     """One ledger, with typed entries. Stored entries that do not match the type are skipped.
 
-    While the processor is pinned to a rules version without ledgers, requests return None. A head of None reads as an
-    empty ledger.
+    Every request returns the ledger's head: its entry count, and whether an append was accepted. To read entries, pass
+    a head to a `read_` method. Without `CallLog.has_ledgers`, the head is None, which reads as an empty ledger.
     """
 
     __slots__ = ("_call_log", "_client", "_ledger")
@@ -326,7 +351,13 @@ class TypedLedger(Generic[EntryType]):
         self._ledger = ledger
 
     async def append(self, entry: EntryType, *, expect: int | None = None, keep_ms: int = 0) -> LedgerHead | None:
-        """Add an entry, unless the ledger is closed or its count is not `expect`. `keep_ms` extends its retention."""
+        """Add an entry, unless the ledger is closed or its count is not `expect`.
+
+        The ledger is then retained for `retention_ms` plus `keep_ms`. On a log that expires by time, some get more:
+
+        - A ledger that an undo needs gets 7 days on top, because the undo may have to wait for an agent to come back.
+        - A conversation's ledger gets at least its `min_keep_ms`, 30 days, so that a rollback can still list its calls.
+        """
         if self._ledger.is_needed_for_undo:
             keep_ms += self._call_log.open_call_keep_ms
         if self._ledger.min_keep_ms and self._call_log.is_expiry_expected:

@@ -1,14 +1,20 @@
-"""A small model of Kafka transactions for model-checking the seal protocol (docs/protocol.md, *The seal*).
+"""A small model of Kafka transactions, to check that nobody acts on half of one (docs/protocol.md, *The seal*).
 
-In version 1 of Kafka's transaction protocol, a delayed EndTxn ends whichever transaction its producer has open, which
-can expose half of one. So a decision is valid only once a following checkpoint *seals* it, and is otherwise *void*.
+In version 1 of Kafka's transaction protocol, a delayed EndTxn ends whichever transaction its producer has open. Say the
+processor is writing decisions 4, 5 and 6. A delayed commit arrives after 5, and the processor crashes. Its successor
+decides the same inputs again, perhaps differently, and even a `read_committed` consumer sees:
 
-`ModelCluster` models the brokers. `ModelSlot` models a processor that owns two partitions, each with a decision log and
-a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_scenarios.py
-injects the faults.
+    3*  4  5  4'  5'  6'*
 
-Inputs are integers from 1, and belong to the call `input % CALL_COUNT`. A call's state is a hash of its decisions.
-Deciding an input again always gives a different decision, as it may in production when topics merge in another order.
+So a transaction's last decision in each partition carries a *checkpoint* (the stars), and readers hold decisions back
+until a checkpoint *seals* them. Here they discard 4 and 5, and deliver 4', 5' and 6'.
+
+seal_scenarios.py drives the model as follows, and injects faults between the requests:
+
+1. A `ModelSlot` (one processor) starts, and `restore` loads its state from the `ModelCluster` (the brokers).
+2. `prepare_writes` decides some inputs, and `plan_requests` turns the records into the requests of a transaction.
+3. `send_request` sends them one by one. A failure leads to `abort`, or to a new `ModelSlot`.
+4. After each request, `ReaderChecks.poll` verifies what consumers see, using the production `Seal`.
 """
 
 from __future__ import annotations
@@ -37,7 +43,7 @@ class AbortableError(Exception):
 
 
 class RefusedError(Exception):
-    """The slot cannot recover from this log."""
+    """The processor cannot recover from this log."""
 
 
 class WrongError(Exception):
@@ -57,7 +63,10 @@ INITIAL_CHECKPOINT = ModelCheckpoint(seq=0, next_input=1, chain=1, continues=0)
 
 
 class ModelDecision(NamedTuple):
-    """`attempt` distinguishes repeated decisions about the same input."""
+    """The decision number `seq` of a partition. Inputs are modelled as integers from 1.
+
+    `attempt` makes a repeated decision about an input differ, as it may in production if topics merge in another order.
+    """
 
     seq: int
     input: int
@@ -66,6 +75,7 @@ class ModelDecision(NamedTuple):
 
 
 def apply_decision(calls: dict[int, int], decision: ModelDecision) -> None:
+    """Update the state of the tool call that the input belongs to. A call's state is a hash of its decisions."""
     call = decision.input % CALL_COUNT
     calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
 
@@ -100,9 +110,11 @@ class SealRules(NamedTuple):
     """Readers deliver only sealed decisions."""
     reader_factory: Callable[[ModelCheckpoint | None], SealReader] = create_production_reader
     reinit_after_abort: bool = True
+    """Get a new producer epoch after an abort, so that a delayed copy of the abort cannot end a later transaction."""
     restore_after_abort: bool = True
+    """Reload the state from the log after an abort, since a delayed commit may have committed some of the records."""
     offsets_carry_seq: bool = True
-    """Detect loss by the checkpoint seq stored with the group's offsets, rather than by the offsets themselves."""
+    """Detect loss by the checkpoint seq stored with the group's offsets. See `ModelSlot._check_for_loss`."""
     detect_lost_decisions: bool = True
     tombstone_checkpoint: bool = True
     """Delete the table's checkpoint before writing rows, so that a partial write leaves none."""
@@ -113,7 +125,11 @@ class SealRules(NamedTuple):
     lookup_reads_to_checkpoint: bool = True
     """A lookup by seq continues to the next checkpoint and uses the last copy of that seq."""
     offsets_first_and_last: bool = True
-    """Send the group's offsets both before the transaction's first record and after its last."""
+    """Send the group's offsets both before the transaction's first record and after its last.
+
+    Only this request fails for a processor that has lost its partitions. If it were sent once, a delayed commit could
+    split the transaction, and the part without it would commit unchecked.
+    """
 
 
 ALL_RULES = SealRules()
@@ -252,7 +268,11 @@ class CommittedState(NamedTuple):
 
 
 class ModelSlot:
-    """One processor process, whose `name` is its transactional id. `states` is its in-memory state."""
+    """One processor process, whose `name` is its transactional id. `states` is its in-memory state.
+
+    It owns two partitions. Each has a log of decisions ("decisions0"), which is the source of truth, and a compacted
+    snapshot of the calls' states ("table0"). The snapshot may lag, and its "checkpoint" row says how far it goes.
+    """
 
     attempts = 0  # counts the transactions of all slots, to make each decision unique
 
@@ -272,26 +292,33 @@ class ModelSlot:
         for partition_id in PARTITIONS:
             committed = self.cluster.read_after_timeouts("decisions" + partition_id)
             log = filter_sealed(self.rules, committed, INITIAL_CHECKPOINT)
-            last = log[-1].checkpoint if log else INITIAL_CHECKPOINT
-            if last is None:
+            last_checkpoint = log[-1].checkpoint if log else INITIAL_CHECKPOINT
+            if last_checkpoint is None:
                 raise RefusedError("the last decision has no checkpoint")
             if offsets:
-                self._check_for_loss(last, *offsets[-1][partition_id])
+                self._check_for_loss(last_checkpoint, *offsets[-1][partition_id])
             table = self.cluster.read_after_timeouts("table" + partition_id)
             calls = self._rebuild_calls(log, compact(table))
             expected: dict[Any, Any] = dict(calls)
-            expected["checkpoint"] = last
+            expected["checkpoint"] = last_checkpoint
             # Repair the table, modelled as a separate atomic transaction.
             if compact(table) != expected:
-                rows = dict.fromkeys(compact(table)) | expected
+                tombstones = dict.fromkeys(compact(table))
+                rows = tombstones | expected
                 repairs = [ModelLogEntry(None, row, "commit") for row in rows.items()]
                 self.cluster.logs["table" + partition_id] += repairs
-            self.states[partition_id] = CommittedState(last, calls, frozenset())
+            self.states[partition_id] = CommittedState(last_checkpoint, calls, frozenset())
 
-    def _check_for_loss(self, last: ModelCheckpoint, next_input: int, committed_seq: int) -> None:
+    def _check_for_loss(self, last: ModelCheckpoint, next_input: int, previous_seq: int) -> None:
+        """Refuse to start if the group's offsets prove that the log once had a checkpoint after `last`.
+
+        A delayed commit can commit a transaction's offsets without its decisions. So `next_input` may be ahead of the
+        log although nothing sealed was lost. `previous_seq` is that of the checkpoint from which the transaction
+        started. It was already sealed, so the log must have it.
+        """
         if not self.rules.detect_lost_decisions:
             return
-        is_lost = committed_seq > last.seq if self.rules.offsets_carry_seq else next_input > last.next_input
+        is_lost = previous_seq > last.seq if self.rules.offsets_carry_seq else next_input > last.next_input
         if is_lost:
             raise RefusedError("decisions were lost")
 
@@ -345,6 +372,7 @@ class ModelSlot:
         `write_order` is "up" or "down" (partition by partition) or "together" (interleaved). `offsets_position` is
         "first", "last" or "both".
         """
+        # The new input offset is paired with the previous transaction's seq on purpose: see `_check_for_loss`.
         positions = {
             partition_id: (pending.checkpoint.next_input, self.states[partition_id].checkpoint.seq)
             for partition_id, pending in self.pending_states.items()
@@ -359,9 +387,9 @@ class ModelSlot:
             # A log's name ends with its partition id, so reversed names sort by partition.
             for partition in sorted(writes, key=lambda name: name[::-1], reverse=write_order == "down"):
                 records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
-        first = commit_offsets if offsets_position in ("first", "both") else []
-        last = commit_offsets if offsets_position in ("last", "both") else []
-        return [*first, *records, *last, ("end", "commit")]
+        before_records = commit_offsets if offsets_position in ("first", "both") else []
+        after_records = commit_offsets if offsets_position in ("last", "both") else []
+        return [*before_records, *records, *after_records, ("end", "commit")]
 
     def send_request(self, request_type: str, payload: Any) -> None:
         if request_type == "add":

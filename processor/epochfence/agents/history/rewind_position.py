@@ -1,19 +1,19 @@
-"""Locate the end of a truncated chat history in the conversation's ledger, for a rewind.
+"""Work out which logged tool calls came after the end of a shortened chat history. No I/O.
 
-When a user edits or regenerates a message, the application passes the messages it keeps, and all later calls are
-undone. A call that is absent from those messages is not necessarily later: the history may be a sliding window, or text
-only. So its last *exchange* (a user message and the response) is located by the first of these that applies:
+When a user edits or regenerates a message, the application passes the messages that it keeps, and all later calls must
+be undone. But a call that is absent from those messages is not necessarily later: the application may store only text,
+or only the newest messages (a sliding window).
 
-1. a bookmark (ledger cursor) on its last reply
-2. the ids of its tool calls
-3. its *key*, the digest of all user messages so far
+Example: the log has a numbered list of the conversation's calls. "Book seat 12" led to the call at *position* 1, and
+"Add a meal" to the one at 2. The user edits the second message, so only the text of the first *turn* (a user message
+and the response to it) is kept. It shows neither call, yet the result must be 1: keep the seat, undo the meal.
 
-Each finished turn leaves a *receipt* with its key, a digest of its reply, and its *base*: the key of the history it
-started from. Positions are entry numbers in the ledger. If no position matches, or the matches would undo different
-calls, the end is unknown.
+`rewinding.fetch_end_bookmark` reads the log and calls `find_history_end`, which works in three steps:
 
-Example: "Book seat 12" led to entry 1 and "Add a meal" to entry 2. The user edits the second message, and only the text
-of the first exchange is kept. Its key matches the first receipt, so the history ends at 1 and the meal is undone.
+1. `_find_last_matched_position` finds the last call that the history does show. That is a lower bound.
+2. If the end may be later, `_find_candidate_ends` looks for the last kept turn among the logged turns, first by its
+   tool call ids and then by digests of its text.
+3. If there is no candidate, or the candidates would undo different effects, the end is unknown and nothing is undone.
 """
 
 from bisect import bisect_left, bisect_right
@@ -31,11 +31,16 @@ from epochfence.protocol.conventions.ledgers import TurnReceipt
 ToolCallKey = tuple[str, str]
 """(tool_call_id, tool name). Not unique, because models reuse ids."""
 
-_DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
+_TOOL_RESULT = MessageKind.ANSWER
+_DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, _TOOL_RESULT, MessageKind.RESTORED)
+"""RESTORED is a call or result that the history had lost, and that epochfence added back from the log."""
 
 
 class LoggedCall(NamedTuple):
-    """A ledger entry for a fenced call. One model tool call (`model_call_id`) can make several."""
+    """A call in the conversation's list. One tool call of the model (`model_call_id`) can make several.
+
+    `turn_key` identifies the call's turn. It is the digest of all user messages up to and including that turn's.
+    """
 
     position: int
     call_id: str
@@ -46,7 +51,17 @@ class LoggedCall(NamedTuple):
 
 @dataclass(frozen=True)
 class LoggedConversation:
-    """The ledger data needed for the search, oldest first."""
+    """What the log knows about the conversation, oldest first.
+
+    The log does not store the chat. Instead, each finished turn leaves a *receipt* of digests. For the turn "Add a
+    meal":
+
+    | field | digest of |
+    |---|---|
+    | `turn` | "Book seat 12" and "Add a meal": the turn key |
+    | `text`, `reply` | "Add a meal", and the model's final reply to it |
+    | `base`, `base_reply` | "Book seat 12", and the reply to it: the history that the turn started from |
+    """
 
     calls: Sequence[LoggedCall]
     receipts: Sequence[tuple[int, TurnReceipt]]
@@ -61,14 +76,19 @@ class LoggedConversation:
 class RetainedHistory:
     """The messages that the application keeps after the rewind."""
 
-    turn: TextTurn | None
-    """Digests, salted like the log's: `request` is the last exchange, and `base` the answered one before it."""
+    digests: TextTurn | None
+    """One `Exchange` of digests per turn, comparable with the log's. None if there is no user text to hash.
+
+    `request` is the newest turn, which may be unanswered, and `base` is the last answered one before it.
+    `last_retained` is the last kept turn. That is never an unanswered `request`, which is about to be rerun.
+    """
     result_counts: Counter[ToolCallKey]
     messages: Sequence[Message[Any]]
     """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
     has_all_calls: bool = False
     """Whether the framework stored every message itself, so that no call was trimmed away."""
     bookmark_position: int | None = None
+    """Set if a reply carries a *bookmark*: the position up to which the model had seen the log when it replied."""
 
     @property
     def dialogue(self) -> list[Message[Any]]:
@@ -78,9 +98,11 @@ class RetainedHistory:
     def ends_mid_turn(self) -> bool:
         """Whether the last message is a tool call or result. The turn's remaining calls are then undone."""
         if dialogue := self.dialogue:
-            return bool(dialogue[-1].calls) or dialogue[-1].kind is MessageKind.ANSWER
-        turn = self.turn
-        return bool(self.result_counts) and turn is not None and not turn.is_unanswered and not turn.request.reply
+            return bool(dialogue[-1].calls) or dialogue[-1].kind is _TOOL_RESULT
+        if not self.result_counts or self.digests is None:
+            return False
+        # The model has responded, but without text, so its last message was a tool call.
+        return not self.digests.is_unanswered and not self.digests.request.reply
 
 
 @dataclass(eq=False)
@@ -106,13 +128,13 @@ class _LoggedTurn:
 
 
 def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int | None:
-    """Return the position of the last ledger entry that the history covers, or None if it is unknown."""
+    """Return the last position that the history covers, or None if it is unknown."""
     bookmark_position = history.bookmark_position or 0
-    unseen = [call for call in log.calls if call.position > bookmark_position]
-    # The history reaches at least as far as the last call that it contains.
+    calls_after_bookmark = [call for call in log.calls if call.position > bookmark_position]
     call_counts = history.result_counts | _count_completed_calls(history.dialogue)
-    lower_bound = _find_last_matched_position(unseen, call_counts, bookmark_position)
-    if lower_bound >= max(log.effect_positions, default=0) or _is_lower_bound_exact(history):
+    lower_bound = _find_last_matched_position(calls_after_bookmark, call_counts, bookmark_position)
+    has_nothing_to_undo = lower_bound >= max(log.effect_positions, default=0)
+    if has_nothing_to_undo or _is_lower_bound_exact(history):
         return lower_bound
     if log.has_declared_turns:
         return lower_bound if history.has_all_calls else None
@@ -125,38 +147,52 @@ def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int |
 def _is_lower_bound_exact(history: RetainedHistory) -> bool:
     """Return True if the last reply has the bookmark, or if there are no messages or digests to search by."""
     if history.bookmark_position is None:
-        return history.turn is None and not history.messages
+        return history.digests is None and not history.messages
+    # One user message may follow: the request to rerun. Two would mean that a kept turn lies after the bookmark.
     later_kinds = [message.kind for message in history.messages[1:]]
     return MessageKind.MODEL not in later_kinds and later_kinds.count(MessageKind.USER) <= 1
 
 
 def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
-    """Return where the history would end in each logged turn that could be its last exchange."""
+    """Return where the history would end in each logged turn that could be its last. Empty if nothing fits."""
     turns = [turn for turn in _reconstruct_turns(log) if turn.end >= lower_bound]
-    # Only instructions remain. They may hold a summary, so any turn that started without a base could be next.
-    if history.turn is None and not history.dialogue:
-        without_base = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
-        return without_base if log.receipts else [0]
+    if history.digests is None and not history.dialogue:
+        return _find_ends_without_dialogue(log, turns)
 
-    messages = _slice_last_exchange(history.dialogue)
-    exchange = history.turn.last_retained if history.turn else Exchange(key="", text="")
-    requested = _count_requested_calls(messages)
-    call_matches = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
-    candidates = _filter_by_reply(call_matches or turns, exchange)
-    matches = candidates if call_matches and len(candidates) == 1 else _match_by_text(history, candidates, turns)
+    last_messages = _slice_last_turn(history.dialogue)
+    last_kept = history.digests.last_retained if history.digests else Exchange(key="", text="")
+    requested = _count_requested_calls(last_messages)
+
+    # Narrow the turns down by tool call, then by reply. Only a single turn that shares a call needs no further proof.
+    turns_sharing_call = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
+    candidates = _filter_by_reply(turns_sharing_call or turns, last_kept)
+    is_identified = bool(turns_sharing_call) and len(candidates) == 1
+    matches = candidates if is_identified else _match_by_text(history, candidates, turns)
+
     if not matches:
-        is_confirmed = history.has_all_calls or _has_no_later_calls(history, log, candidates, lower_bound)
-        return [lower_bound] if is_confirmed and not call_matches else []
-
+        # The turn is unknown. The lower bound is still right if no kept turn can have made a call after it.
+        has_no_hidden_calls = history.has_all_calls or _log_rules_out_calls(history, log, candidates, lower_bound)
+        return [lower_bound] if has_no_hidden_calls and not turns_sharing_call else []
     if history.ends_mid_turn:
-        completed = _count_completed_calls(messages)
+        completed = _count_completed_calls(last_messages)
         return [_find_last_matched_position(turn.calls, completed, turn.start) for turn in matches]
     ends = [turn.end for turn in matches]
-    # If the reply differs, the turn's other calls may belong to another attempt, so offer both positions.
-    if call_matches:
-        with_other_reply = [turn for turn in matches if turn.reply != exchange.reply]
+    if turns_sharing_call:
+        # A logged turn with another reply may include calls of an attempt that the user did not keep. The history may
+        # then end at the last call that it shows, rather than at the turn's end.
+        with_other_reply = [turn for turn in matches if turn.reply != last_kept.reply]
         ends += [_find_last_matched_position(turn.calls, requested, turn.start) for turn in with_other_reply]
     return ends
+
+
+def _find_ends_without_dialogue(log: LoggedConversation, turns: list[_LoggedTurn]) -> list[int]:
+    """Return the possible ends of a history that has only instructions.
+
+    It looks like the start of the chat, but the instructions may summarize earlier turns. So it could end before any
+    turn that is not known to have started from earlier messages.
+    """
+    starts = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
+    return starts if log.receipts else [0]
 
 
 # ---- matching by text ------------------------------------------------------------------------------------------------
@@ -172,26 +208,33 @@ def _filter_by_reply(turns: list[_LoggedTurn], exchange: Exchange) -> list[_Logg
 def _match_by_text(
     history: RetainedHistory, candidates: list[_LoggedTurn], turns: list[_LoggedTurn]
 ) -> list[_LoggedTurn]:
-    """Return the turns that match the history's key, plus later turns that a sliding window makes look the same."""
-    if history.turn is None:
+    """Return the candidates that could be the last kept turn, judging by the user's messages.
+
+    A turn matches if it has the same turn key, or if the turn after it started from this history.
+
+    A sliding window can fake a match. The chat "Book", "Pay", "Book", trimmed to its last turn, has the key of its
+    first turn. So unless the log rules out trimming, later turns that look alike are returned too.
+    """
+    digests = history.digests
+    if digests is None:
         return []
-    exchange = history.turn.last_retained  # skips an unanswered request, which is about to be rerun
-    candidates = [turn for turn in candidates if not turn.has_other_attachments(exchange)]
-    matches = [turn for turn in candidates if turn.key == exchange.key or _started_from(turn.next_turn, history.turn)]
+    last_kept = digests.last_retained
+    candidates = [turn for turn in candidates if not turn.has_other_attachments(last_kept)]
+    matches = [turn for turn in candidates if turn.key == last_kept.key or _started_from(turn.next_turn, digests)]
     if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
         return matches
     first = matches[0]
     later = [turn for turn in candidates if turn.end > first.end]
-    return matches + [turn for turn in later if turn.has_same_user_text(exchange) or _have_same_base(turn, first)]
+    return matches + [turn for turn in later if turn.has_same_user_text(last_kept) or _have_same_base(turn, first)]
 
 
-def _started_from(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
+def _started_from(logged: _LoggedTurn | None, digests: TextTurn) -> bool:
     """Return whether the logged turn was started with this history as its input."""
     if logged is None:
         return False
-    if turn.is_unanswered and logged.key == turn.request.key:
+    if digests.is_unanswered and logged.key == digests.request.key:
         return True
-    base = turn.base if turn.is_unanswered else turn.request
+    base = digests.base if digests.is_unanswered else digests.request
     receipt = logged.receipt
     return bool(base.key) and receipt is not None and (receipt.base, receipt.base_reply) == (base.key, base.reply)
 
@@ -202,29 +245,39 @@ def _is_unbroken_chain(turns: Sequence[_LoggedTurn]) -> bool:
 
 
 def _have_same_base(first: _LoggedTurn, second: _LoggedTurn) -> bool:
-    """Return whether two turns could be attempts of one request that differ only in retrieved context."""
+    """Return whether both started from the same history, and so may be attempts of one request.
+
+    Their texts can still differ, because an application may add retrieved context to the user's message.
+    """
     return first.receipt is not None and second.receipt is not None and first.receipt.base == second.receipt.base
 
 
-def _has_no_later_calls(
+def _log_rules_out_calls(
     history: RetainedHistory, log: LoggedConversation, candidates: list[_LoggedTurn], lower_bound: int
 ) -> bool:
-    """Return whether the log confirms that the history's turns after `lower_bound` made no calls."""
-    turn = history.turn
-    if not lower_bound or turn is None:
+    """Return whether the log confirms that the kept turns made no calls after `lower_bound`, when no turn matched."""
+    digests = history.digests
+    if not lower_bound or digests is None:
         return False
-    # A call from one of those turns would carry the turn's key, and the caller found no such match.
-    if not log.receipts:
-        keys = {None, turn.request.key, *(exchange.key for exchange in turn.answered)}
-        later_calls = [call for call in log.calls if call.position > lower_bound]
-        is_reused = any(call.tool_call_key in history.result_counts for call in later_calls)
-        return not is_reused and all(call.turn_key in keys for call in log.calls if call.position <= lower_bound)
-    # Every turn that resembles the last exchange must be free of calls, and end before the next effect.
-    last_exchange = turn.last_retained
-    same_reply = [logged for logged in candidates if logged.reply and logged.reply == last_exchange.reply]
-    similar = [logged for logged in same_reply if logged.has_same_user_text(last_exchange)] or same_reply
+    if log.receipts:
+        return _receipts_rule_out_calls(digests.last_retained, log, candidates, lower_bound)
+    # No turn's end was recorded, so a turn without calls has left no trace. Had the last kept turn made a call, that
+    # call's turn key would have matched. This holds only if trimming has not changed the history's turn keys, so check
+    # them against the earlier calls. Also, no result in the history may fit a later call that has reused its id.
+    turn_keys = {None, digests.request.key, *(exchange.key for exchange in digests.answered)}
+    later_calls = [call for call in log.calls if call.position > lower_bound]
+    is_id_reused = any(call.tool_call_key in history.result_counts for call in later_calls)
+    return not is_id_reused and all(call.turn_key in turn_keys for call in log.calls if call.position <= lower_bound)
+
+
+def _receipts_rule_out_calls(
+    last_kept: Exchange, log: LoggedConversation, candidates: list[_LoggedTurn], lower_bound: int
+) -> bool:
+    """Return whether some turns resemble the last kept one, and each made no call and ended before the next effect."""
+    same_reply = [turn for turn in candidates if turn.reply and turn.reply == last_kept.reply]
+    similar = [turn for turn in same_reply if turn.has_same_user_text(last_kept)] or same_reply
     next_effect = log.effect_positions[bisect_right(log.effect_positions, lower_bound)]
-    return bool(similar) and all(not logged.calls and logged.end < next_effect for logged in similar)
+    return bool(similar) and all(not turn.calls and turn.end < next_effect for turn in similar)
 
 
 # ---- matching by tool call -------------------------------------------------------------------------------------------
@@ -237,6 +290,7 @@ def _find_last_matched_position(calls: Iterable[LoggedCall], call_counts: Counte
     position = default
     for call in calls:
         _, tool = call.tool_call_key
+        # A call that epochfence added back to the history may have a generated id there, instead of the model's.
         restored_keys = [(restored_id, tool) for restored_id in list_restored_ids(call.call_id)]
         key = next((key for key in (*restored_keys, call.tool_call_key) if remaining[key]), None)
         if key is not None and call.model_call_id not in matched_ids:
@@ -266,7 +320,7 @@ def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCall
     return completed
 
 
-def _slice_last_exchange(dialogue: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
+def _slice_last_turn(dialogue: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
     """Return the messages from the last user message on, not counting a trailing unanswered one as the start."""
     user_indexes = [index for index, message in enumerate(dialogue[:-1]) if message.kind is MessageKind.USER]
     return dialogue[max(user_indexes, default=0) :]

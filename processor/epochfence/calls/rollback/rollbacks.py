@@ -1,10 +1,20 @@
-"""Rolls back the calls of a conversation.
+"""Roll back a conversation's calls, in a way that another process can complete after a crash.
 
-The conversation's ledger lists its calls in order, and a rollback selects a range of those entries. The rollback is
-itself stored as a call, which is opened and immediately cancelled. That call's compensation does the work, so any
-replica can complete it after a crash. `TakenBack` is the resulting report.
+An agent has booked a flight, a hotel and a car, and the user withdraws everything after the flight. If the process dies
+after cancelling the car, the hotel must still be cancelled. The log already ensures that some replica runs the undo
+(the *compensation*) of a cancelled call. So a rollback is stored as a dummy call, whose compensation does the work.
 
-With `supersedes`, it also ends the conversation's *exclusive run*: an agent run that fails once something replaces it.
+The call runtime drives `Rollbacks` in this order:
+
+1. `select` or `select_after_turn` picks a range in the conversation's *ledger*, the numbered list of its requests.
+2. `run` stores the rollback with `open`, which opens the dummy call and cancels it at once. A retry reuses the one that
+   `find_matching_rollback` finds.
+3. `_execute` resolves the range to calls (`load_scope`), and has `RollbackExecutor` undo them, newest first. It is
+   reached both from `run` and from `compensate`, which is called in the process that picks up the compensation.
+4. `run` returns a report (`TakenBack`) of what was and was not undone.
+
+Finished calls expire from the log, usually before the ledger does. An entry may therefore name a call that no longer
+exists, or whose id a newer call has reused.
 """
 
 import asyncio
@@ -40,7 +50,7 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 
 log = Logger()
 
-_ROLLBACK_EPOCH_MS = 3_600_000
+_ROLLBACK_CALL_TIMEOUT_MS = 3_600_000
 _RENEWAL_INTERVAL_S = 24 * 3600
 _EXPIRED = Blocker(NotUndoneReason.EXPIRED)
 _TURN_HINT = (
@@ -70,7 +80,7 @@ class RollbackRange:
     asking: tuple[str, ...] = ()
     """The ids of the running calls whose tools requested the rollback and are waiting for it."""
     earlier_entries: tuple[int, ...] = ()
-    """Entries before the range that are also rolled back."""
+    """Entries before the range that are also rolled back, because chat turns overlapped. See `select_after_turn`."""
 
     def covers(self, number: int) -> bool:
         """Whether this entry is selected, assuming that it was written before the rollback."""
@@ -96,10 +106,9 @@ class StoredRollback(NamedTuple):
 
 
 class _RollbackResults(NamedTuple):
-    """`lost` is the subset of `results` whose calls expired after the rollback started."""
-
     results: list[UndoResult]
-    lost: list[UndoResult]
+    expired_meanwhile: list[UndoResult]
+    """The subset whose calls still existed when the rollback started, but expired before it could undo them."""
 
 
 def find_first_requests(
@@ -119,20 +128,22 @@ def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) ->
     entry = requested.entry
 
     def is_owned(call: ToolCall) -> bool:
+        """Whether this conversation opened the call, rather than repeating another's request and sharing its result."""
         if call.tool != entry.tool:
             return False
         if CONVERSATION_LABEL in call.labels:
             return call.labels[CONVERSATION_LABEL] == label
-        return call.call_id.startswith("step")  # a call of version 0.2.0 has no labels
+        return _legacy_is_owned(call)
 
     return CallListing(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
 
 
-def _find_rollbacks_with_valid_pointers(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
+def _find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
     """Return the ids of the rollbacks after which none of the preceding calls was requested again.
 
-    A repeated request may open a new call under an expired call's id. The outcome pointer that the rollback saved for
-    that id (see `retention`) would then refer to the wrong call.
+    A rollback saves, by call id, where each call's outcome is in the log, so that it can undo the call even after it
+    expires. Later rollbacks reuse these locations. But a repeated request may open a new call under an expired call's
+    id, and the saved location would then be that of the wrong call.
     """
     rollbacks: list[str] = []
     ids_before_rollback = set[str]()
@@ -201,6 +212,7 @@ class Rollbacks:
         entries = await ledger.read_records(head)
         if last_kept_turn is None and not any(record.entry.agent == self._agent for record in entries):
             return None
+        # An agent run that was already replaced may still have logged requests, but they never ran.
         entries = list(drop_superseded_requests(entries, self._agent))
         order = TurnOrder(entries, self._agent)
         if last_kept_turn is None and not order.has_ids_from_start:
@@ -211,6 +223,8 @@ class Rollbacks:
             turn_name = "turn" if turn is None else f"turn {turn!r:.100}"
             raise error_class(f"the log knows no {turn_name} of the conversation {conversation!r:.300}. {_TURN_HINT}")
         request_numbers = {record.number for record in entries if isinstance(record.entry, CallRequested)}
+        # Turns can overlap. If the kept turn wrote entries 1 and 3, and a later turn 2 and 4, the range starts after 3,
+        # and 2 is listed separately.
         after_entry = max(request_numbers - later_numbers, default=0)
         earlier = tuple(sorted(number for number in later_numbers if number < after_entry))
         return RollbackRange(  # no `after` call: the entry numbers alone select
@@ -221,7 +235,11 @@ class Rollbacks:
         return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
 
     async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
-        """Resolve a range to its calls, for the rollback `call_id`. Return None if the conversation has expired."""
+        """Resolve a range to its calls, for the rollback `call_id`. Return None if the conversation has expired.
+
+        A call may be requested several times, and only the entry that opened it decides whether it is in the range.
+        `openings.current` has that entry for each id's newest call, and `openings.replaced` for an expired predecessor.
+        """
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
         if head.incarnation != selection.incarnation:
@@ -229,38 +247,39 @@ class Rollbacks:
         entries = await ledger.read_records(head)
         rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallRolledBack)}
         kept_ids = set() if selection.after is None else {selection.after}
-        listed = []
+        calls_to_undo = []
         entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
-        for opening in openings.current:  # for each call id, the request that opened its newest call
+        for opening in openings.current:
             requested = opening.entry
-            if requested.parent_id in kept_ids or requested.first_run in kept_ids:
+            is_nested_in_kept_call = requested.parent_id in kept_ids
+            is_rerun_of_kept_call = requested.first_run in kept_ids
+            if is_nested_in_kept_call or is_rerun_of_kept_call:
                 kept_ids.add(requested.call_id)
             elif selection.covers(opening.number) and requested.call_id not in selection.asking:
                 call = to_listed_call(opening, selection.conversation)
-                listed.append(call._replace(may_have_undo_call=call.call_id in rolled_back_ids))
-        earlier = [rollback for rollback in _find_rollbacks_with_valid_pointers(entries) if rollback != call_id]
+                calls_to_undo.append(call._replace(may_have_undo_call=call.call_id in rolled_back_ids))
+        other_rollbacks = [other for other in _find_rollbacks_with_reusable_outcomes(entries) if other != call_id]
         replaced = [
             to_listed_call(opening, selection.conversation)
-            for opening in openings.replaced  # expired calls whose id was reused
+            for opening in openings.replaced
             if selection.covers(opening.number) and opening.entry.call_id not in kept_ids
         ]
-        return RollbackScope(ScopeKind.ROLLBACK, call_id, listed, selection.asking, earlier, replaced)
+        return RollbackScope(ScopeKind.ROLLBACK, call_id, calls_to_undo, selection.asking, other_rollbacks, replaced)
 
     async def complete_since(self, selection: RollbackRange) -> datetime | None:
-        """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None.
-
-        An expired ledger leaves no trace, so expiry can be ruled out only if the log was younger than `retention_ms` at
-        that time.
-        """
+        """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None."""
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
         append_times_ms = await ledger.read_append_times_ms(head, selection.after_entry)
         first_entry_ms = min(append_times_ms, default=head.now_ms)
-        if len(append_times_ms) < head.count - selection.after_entry:  # some entries have been archived
+        has_archived_entries = len(append_times_ms) < head.count - selection.after_entry
+        if has_archived_entries:
             return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
         if selection.after_entry:
-            return None
+            return None  # the range starts inside this ledger, so older calls do not matter
+        # The whole conversation is selected, and it may have had an earlier ledger that expired without a trace. That
+        # is ruled out only if, at the first entry, the log itself was too young for anything to have expired.
         with suppress(LogError):  # the beginning of the log is archived
             oldest = await self._call_log.connection.decision(head.partition, 1)  # seq 1
             if first_entry_ms - oldest.decision.input.timestamp_ms < (self._call_log.retention_ms or 0):
@@ -272,33 +291,45 @@ class Rollbacks:
     async def find_matching_rollback(
         self, selection: RollbackRange, *, supersedes: bool = False
     ) -> StoredRollback | None:
-        """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work."""
+        """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work.
+
+        Only the agent's newest rollback is considered. See `open` for `supersedes`.
+        """
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         async for record in ledger.iter_newest_first(await ledger.fetch_head()):
             entry = record.entry
             if self._is_call_entry(entry):
-                return None
-            if not isinstance(entry, ledgers.RollbackStarted) or entry.agent != self._agent:
-                if supersedes and find_new_owner(entry, self._agent):
-                    # An exclusive run has started since, and only a new rollback entry can supersede it.
-                    return None
-                continue
-            state = await self._call_log.fetch_state(entry.call_id)
-            if not isinstance(state, Compensating) or (supersedes and not entry.supersedes):
-                return None
-            call = await self._call_log.fetch_tool_call(entry.call_id, state.incarnation)
-            existing_range = RollbackRange.from_arguments(call.arguments)
-            is_same_range = existing_range == replace(selection, until_entry=record.number)
-            return StoredRollback(entry.call_id, existing_range) if is_same_range else None
+                return None  # an older rollback would not cover this call
+            if isinstance(entry, ledgers.RollbackStarted) and entry.agent == self._agent:
+                return await self._fetch_if_matching(entry, record.number, selection, supersedes=supersedes)
+            if supersedes and find_new_owner(entry, self._agent):
+                return None  # an agent run took the conversation over here, and an older rollback would not stop it
         return None
 
+    async def _fetch_if_matching(
+        self, entry: ledgers.RollbackStarted, entry_number: int, selection: RollbackRange, *, supersedes: bool
+    ) -> StoredRollback | None:
+        """Return the entry's rollback if it is still in progress and does everything that is now requested."""
+        state = await self._call_log.fetch_state(entry.call_id)
+        if not isinstance(state, Compensating) or (supersedes and not entry.supersedes):
+            return None
+        call = await self._call_log.fetch_tool_call(entry.call_id, state.incarnation)
+        existing_range = RollbackRange.from_arguments(call.arguments)
+        # A stored range always ends at its rollback's own entry.
+        is_same_range = existing_range == replace(selection, until_entry=entry_number)
+        return StoredRollback(entry.call_id, existing_range) if is_same_range else None
+
     async def open(self, selection: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
-        """Store a rollback in the log and trigger its compensation."""
+        """Store a rollback in the log and trigger its compensation.
+
+        An application can allow only a conversation's newest agent run to start calls. With `supersedes`, the rollback
+        replaces that run, so that it cannot go on making calls for a message that the user has withdrawn.
+        """
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.expires_by_time else 0
         head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
-        if head is not None:  # None if the log does not support ledgers
+        if head is not None:  # None while an upgrade holds the processor at a rules version without ledgers
             selection = replace(selection, until_entry=head.count)
         call = ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
             event_id="",
@@ -306,7 +337,7 @@ class Rollbacks:
             tool=self._agent + ROLLBACK,
             arguments=json.dumps(asdict(selection)).encode(),
             idempotency_key="",
-            timeout_ms=_ROLLBACK_EPOCH_MS,
+            timeout_ms=_ROLLBACK_CALL_TIMEOUT_MS,
             policy=Policy.COMPENSATE,
             orphans=Orphans.COMPENSATE,
             max_epochs=0,
@@ -322,7 +353,7 @@ class Rollbacks:
     # ---- execution ---------------------------------------------------------------------------------------------------
 
     async def run_after_turn(self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]) -> TakenBack:
-        """Supersede the conversation's exclusive run, and roll back the calls after a chat turn."""
+        """Roll back the calls after a chat turn, superseding the current agent run (see `open`)."""
         selection = await self.select_after_turn(conversation, turn, requester_ids)
         if selection is not None:
             return await self.run(selection, supersedes=True)
@@ -340,10 +371,10 @@ class Rollbacks:
         self._open_calls.follow(call_id)  # so that crash recovery does not time it out
         try:
             rollback = existing or await self.open(selection, call_id, supersedes=supersedes)
-            has_older_plan = existing is not None and call_id in self._tasks_by_id
+            joins_running_task = existing is not None and call_id in self._tasks_by_id
             report = build_report((await self._execute_or_join(rollback)).results)
-            # The joined plan predates this request, so its blockers may be outdated. Plan again before reporting them.
-            if has_older_plan and report.not_undone:
+            # That task started before this request, so what kept it from undoing a call may have been resolved since.
+            if joins_running_task and report.not_undone:
                 report = build_report((await self._execute_or_join(rollback)).results)
             report.complete_since = await retry(lambda: self.complete_since(selection))
             return report
@@ -351,11 +382,12 @@ class Rollbacks:
             self._open_calls.unfollow(call_id)
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
-        """Execute a rollback as its call's compensation. Raises PersonNeeded if calls expired after it started."""
-        lost = (await self._execute_or_join(StoredRollback(call_id, RollbackRange.from_arguments(arguments)))).lost
-        if lost:
-            suffix = f", and {len(lost) - 1} more" if len(lost) > 1 else ""
-            raise PersonNeeded(f"{lost[0].to_report_entry()}{suffix}")
+        """Execute a rollback as its call's compensation. Escalate to an operator if calls expired after it started."""
+        rollback = StoredRollback(call_id, RollbackRange.from_arguments(arguments))
+        expired = (await self._execute_or_join(rollback)).expired_meanwhile
+        if expired:
+            suffix = f", and {len(expired) - 1} more" if len(expired) > 1 else ""
+            raise PersonNeeded(f"{expired[0].to_report_entry()}{suffix}")
 
     async def _execute_or_join(self, rollback: StoredRollback) -> _RollbackResults:
         """Execute a rollback in a single task that its requester and its compensation share."""
@@ -375,16 +407,18 @@ class Rollbacks:
         finally:
             await cancel_and_wait([renewal_task])
         expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
-        lost = []
+        expired_meanwhile = []
         if expired:
+            # A call requested less than one retention period before the rollback started must still have existed then.
             since_ms = await retry(lambda: self._fetch_started_ms(rollback)) - self._call_log.guaranteed_retention_ms
-            lost = [result for step, result in expired if (step.listed.at_ms or 0) > since_ms]
+            expired_meanwhile = [result for step, result in expired if (step.listed.at_ms or 0) > since_ms]
+        # The plan finds calls by id, so it misses an expired call whose id now belongs to a newer one. Report it too.
         for step in build_replaced_steps(scope, [step for step, _ in step_results]):
             step_results.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.blocker)))
         results = [result for _, result in step_results]
         for call_id, _, reason in build_report(results).not_undone:
             log.warning("a rollback has left an effect", rollback=rollback.call_id, call_id=call_id, why=reason)
-        return _RollbackResults(results, lost)
+        return _RollbackResults(results, expired_meanwhile)
 
     async def _retain_conversation(self, conversation: str) -> None:
         """Extend the lifetime of the conversation's ledger once a day until cancelled."""
@@ -402,3 +436,8 @@ class Rollbacks:
 
 def new_rollback_id() -> str:
     return f"{ROLLBACK}/{call_ids.mint()}"
+
+
+def _legacy_is_owned(call: ToolCall) -> bool:
+    """Judge a call of version 0.2.0, which has no labels, by the kind of its id."""
+    return call.call_id.startswith("step")

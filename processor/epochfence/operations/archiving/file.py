@@ -1,16 +1,21 @@
-"""`epochfence archive` for a SQLite log: move old records into an archive directory.
+"""`epochfence archive` for a SQLite log: move old records into an archive directory while the log is in use.
 
-Only the processor may write to the file, so the archiver sends it a command for each change.
+The file holds the records (events and the decisions on them), and a table with the current state of each call. Clients
+may read the records of any call in that table. So before last year's booking can leave the file, it must *expire*, that
+is, be removed from the table.
 
-1. The processor expires the old calls. It does so by overriding `retention_ms` for one transaction, so that a replay
-   expires them too.
-2. The records before the cutoff are written into archive segments and verified.
-3. Each segment is compared with the log, byte for byte.
-4. The processor deletes these records in small batches, except those that its epoch table still needs.
-5. The processor releases the free pages. To erase bodies (call arguments and results) it also vacuums the file, because
-   SQLite leaves deleted bytes in pages that are still in use.
+Only the log's processor may write to the file, so the archiver sends it a command for each change. The CLI calls
+`FileArchiver.plan` for a dry run, and otherwise `FileArchiver.run`:
 
-A crash at any step leaves a valid log. The next run repeats steps 3 and 4 for the last segment.
+1. The EXPIRE command expires the old finished calls, and `plan` picks the time to archive up to.
+2. `_sweep` deletes what step 4 of earlier runs had to leave behind, if it is no longer needed.
+3. `SegmentWriter.write_next` copies old records into a *segment*, the next part of the archive, and verifies it.
+4. `_delete_archived_records` compares the segment with the log, byte for byte, and deletes its records from the log,
+   except those that the table still needs. Steps 3 and 4 repeat until all old records are archived.
+5. The SHRINK command releases the free pages. To erase bodies (call arguments and results), `_vacuum` also rewrites the
+   file, because SQLite leaves deleted bytes in pages that are still in use.
+
+A crash at any step leaves a valid log, and the next run completes the work.
 """
 
 import time
@@ -87,25 +92,38 @@ class FileArchiver:
         return None if newest is None else Parameters(newest.retention_ms, newest.max_body_bytes)
 
     def _query_table(self, condition: str, parameter: bytes | int) -> Iterator[tuple[bytes, bytes, int | None]]:
-        """Yield (key, value, closed_at_ms) for the matching epoch table rows of all partitions."""
+        """Yield (key, value, closed_at_ms) for the matching table rows of all partitions.
+
+        Each partition also has a row under CHECKPOINT_KEY, with the processor's position and parameters.
+        """
         for partition in self._partitions:
             yield from self._log.query_table(partition, condition, parameter)
 
     def plan(self, now_ms: int) -> ArchiveResult:
-        """Estimate what `run` would archive, without writing anything."""
+        """Estimate what `run` would archive, without writing anything.
+
+        Three times are involved, which are normally equal. From the latest to the earliest:
+
+        - `old_before_ms`: what is old according to the system clock.
+        - `surely_old_before_ms`: the same, but ignoring a recent forward jump of that clock, which may be a mistake.
+        - `expire_before_ms`: how far calls can really expire. They expire in the order in which they closed, so one
+          that must stay blocks all later ones.
+        """
         parameters = self.read_parameters()
         age_ms = self._older_than_ms
         if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, parameters.retention_ms)
         old_before_ms = now_ms - age_ms
-        steady_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)  # without a recent clock jump
-        expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, steady_ms - age_ms)  # earlier if blocked
+        trusted_now_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
+        surely_old_before_ms = trusted_now_ms - age_ms
+        expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, surely_old_before_ms)
         blocked_by = self._find_blockers(old_before_ms)
-        # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
-        cutoff_ms = expire_before_ms if blocked_by else steady_ms - age_ms
+        # Archiving past a blocker would make the file grow. The calls after it have not expired, so their records would
+        # stay, and would be moved out of compressed batches into individual rows.
+        cutoff_ms = expire_before_ms if blocked_by else surely_old_before_ms
         open_ids = [call_id for call_id in self._find_old_open_calls(old_before_ms) if call_id not in blocked_by]
         result = ArchiveResult(cutoff_ms, blocked_by=blocked_by, open_call_ids=open_ids)
-        result.clock_jump_ms = now_ms - steady_ms
+        result.clock_jump_ms = now_ms - trusted_now_ms
         for partition in self._partitions:
             result.unexpired_count += self._log.count_closed_between(partition, expire_before_ms, old_before_ms)
         for partition in self._partitions:
@@ -116,7 +134,8 @@ class FileArchiver:
     def _find_blockers(self, cutoff_ms: int) -> list[str]:
         """Return the ids of the calls that keep old records from expiring, oldest first.
 
-        These are closed calls whose late effect may remain, and open calls that need records from before `cutoff_ms`.
+        These are closed calls whose tool took effect too late, and whose effect may still exist (`is_late`), and open
+        calls that need records from before `cutoff_ms`.
         """
         # The unary + keeps SQLite from choosing an index on closed_at_ms.
         rows = self._query_table("is_late AND +closed_at_ms < ?", cutoff_ms)
@@ -150,6 +169,7 @@ class FileArchiver:
             result = replace(self.plan(now_ms), decision_count=0)
             self._sweep(send_command)
             if segments.last_segment is not None:
+                # The previous run may have crashed between writing this segment and deleting its records.
                 result.decision_count += self._delete_archived_records(segments.last_segment, send_command, progress)
             ends = {partition: self._find_end_offset(partition, result.cutoff_ms) for partition in self._partitions}
             while (path := segments.write_next(ends, FileSource(self._path).partitions, progress)) is not None:
@@ -209,7 +229,10 @@ class FileArchiver:
         return deleted
 
     def _iter_batch_ends(self, partition: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
-        """Split a range of decisions at checkpoints, and yield each batch's (end offset, hash chain head)."""
+        """Split a range of decisions at transaction ends, and yield each batch's (end offset, running hash).
+
+        The processor deletes a batch only if the log has the same hash at that offset.
+        """
         for batch_end, checkpoint in read_checkpoints(self._source_log, partition, begin, end):
             if batch_end == end or batch_end - begin >= _DELETE_BATCH_SIZE:
                 begin = batch_end
