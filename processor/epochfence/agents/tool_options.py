@@ -1,7 +1,16 @@
-"""`FencedTool`, which holds the options passed to `@fenced`, and `Undo`, the argument of `undo` and `lookup`.
+"""What `@fenced` knows about a tool (`FencedTool`), and what the tool's undo receives (`Undo`).
 
-See `fenced` for the meaning of each option. `Effect` is the runtime's serialized record of a call to undo. Raising
-`PersonNeeded` escalates the call to an operator.
+Take `@fenced(undo=cancel) def book(seat)`. If a booking times out, `cancel` may run in another process, even after a
+deployment has changed `book`. Its argument must therefore be rebuilt from what the log has stored about the call.
+
+1. The decorator creates a `FencedTool`, and attaches it to the decorated function as `__fenced__`.
+2. The application opens a `Fence`, which runs tools and logs their calls. It gets each `FencedTool` from
+   `find_fenced_tool`, and registers itself in `OPEN_FENCES` and the tool's `fences`, where a call of `book` finds it.
+3. Each call's arguments and result are serialized with the tool's codecs, and stored.
+4. To undo a call, or to search the backend for its lost result, `undo_of` decodes the stored values into an `Undo`.
+
+An undo with altered values could change the wrong data. So if today's code cannot restore a value, `PersonNeeded` is
+raised, which escalates the call to an operator.
 """
 
 import inspect
@@ -20,7 +29,7 @@ from epochfence.agents.values.serialization import (
     iter_secrets,
 )
 from epochfence.agents.values.stored_arguments import StoredArguments
-from epochfence.agents.values.undo_arguments import MismatchConsequence, build_undo_arguments
+from epochfence.agents.values.undo_arguments import MismatchConsequence, UndoArguments, build_undo_arguments
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
@@ -99,7 +108,10 @@ FENCE_OVERRIDES: list[FenceInterface] = []
 
 @dataclass(eq=False)
 class FencedTool:
-    """A function decorated with `fenced`, together with the decorator's options."""
+    """A function decorated with `fenced`, together with the decorator's options, which `fenced` documents.
+
+    Only `fences`, `warned` and `returns_awaitable` are not options. They change while the program runs.
+    """
 
     function: Callable[..., Any]
     undo: Callable[[Undo], Any] | None
@@ -108,7 +120,7 @@ class FencedTool:
     no_effect: tuple[ErrorMatcher, ...]
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
-    """The open fences that have this tool, the newest last."""
+    """The open fences that have this tool, the newest last. Each adds itself when it opens."""
     settle_ms: int = SETTLE_MS  # how long after its deadline a request may still take effect
     max_timeout_ms: int | None = None
     resource: ArgumentsCallback | None = None
@@ -118,6 +130,7 @@ class FencedTool:
     labels: ArgumentsCallback | None = None
     unlogged: frozenset[str] = frozenset()
     given_name: str | None = None
+    """The `name` option."""
     warned: set[str] = field(default_factory=set, repr=False)
     """Messages already logged by `warn_once`."""
     was: tuple[str, ...] = ()
@@ -127,7 +140,10 @@ class FencedTool:
     has_settle: bool = False
     """Whether `settle` was passed explicitly."""
     returns_awaitable: bool = False
-    """Set once a sync wrapper of an `async def` has been observed to return the coroutine."""
+    """Set by the first call in which a sync wrapper of an `async def` returns the coroutine.
+
+    Such a wrapper could also run the coroutine itself, and only calling it shows which it does.
+    """
 
     @property
     def name(self) -> str:
@@ -151,13 +167,30 @@ class FencedTool:
     @cached_property
     def wraps_coroutine_function(self) -> bool:
         """Whether the function is a sync wrapper of an `async def`."""
-        is_plain = not inspect.iscoroutinefunction(self.function)
-        return is_plain and inspect.iscoroutinefunction(inspect.unwrap(self.function))
+        is_sync = not inspect.iscoroutinefunction(self.function)
+        return is_sync and inspect.iscoroutinefunction(inspect.unwrap(self.function))
 
     @cached_property
     def declared_errors(self) -> NoEffectDeclaration:
         """The matcher for the exceptions declared in `no_effect`."""
         return NoEffectDeclaration(self.name, self.no_effect)
+
+    def is_defined_again_by(self, other: "FencedTool") -> bool:
+        """Return whether `other` is a new definition of this tool, e.g. after a script or a notebook cell reran.
+
+        A function defined inside another never counts, since each definition may have captured different values.
+        """
+        old = inspect.unwrap(self.function)
+        new = inspect.unwrap(other.function)
+        if self.name != other.name or "<locals>" in old.__qualname__ or old.__qualname__ != new.__qualname__:
+            return False
+        if getattr(old, "__globals__", old) is getattr(new, "__globals__", new):
+            # Notebook cells share their globals but have different file names.
+            return True
+        files = {getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old, new)}
+        return len(files) == 1
+
+    # ---- parameters, and the codecs that serialize their values ------------------------------------------------------
 
     @cached_property
     def has_unlogged(self) -> bool:
@@ -181,7 +214,7 @@ class FencedTool:
 
     @cached_property
     def form_of_before(self) -> ValueCodec:
-        """The codec for the value returned by `before`."""
+        """The codec for the value returned by `before`. If the tool has no `before`, it uses no type annotation."""
         return ValueCodec(self.before or self.function, "return" if self.before else "")
 
     @property
@@ -195,7 +228,7 @@ class FencedTool:
         return self.parameters.defaults
 
     def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a logged call's arguments with `**kwargs` flattened and the "@" metadata keys removed."""
+        """Return a logged call's arguments with `**kwargs` flattened, and without metadata keys such as "@types"."""
         return self.parameters.flatten({name: value for name, value in logged.items() if not name.startswith("@")})
 
     def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
@@ -208,43 +241,19 @@ class FencedTool:
         """Return the arguments with defaults filled in."""
         return self.defaults | arguments
 
-    def is_defined_again_by(self, other: "FencedTool") -> bool:
-        """Return whether `other` redefines this tool, e.g. after a script reran. Closures are always distinct."""
-        old = inspect.unwrap(self.function)
-        new = inspect.unwrap(other.function)
-        if self.name != other.name or "<locals>" in old.__qualname__ or old.__qualname__ != new.__qualname__:
-            return False
-        if getattr(old, "__globals__", old) is getattr(new, "__globals__", new):
-            # Notebook cells share their globals but have different file names.
-            return True
-        files = {getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old, new)}
-        return len(files) == 1
+    # ---- rebuilding a call from the log ------------------------------------------------------------------------------
 
     def undo_of(self, effect: Effect) -> Undo:
-        """Build the argument for `undo` and `lookup`. Raises PersonNeeded if the current code cannot read the call."""
+        """Decode `effect`, the serialized call, into the argument for `undo` and `lookup`.
+
+        Raises PersonNeeded if the current code cannot read the call.
+        """
         args = build_undo_arguments(self.parameters, StoredArguments.parse(effect.arguments))
-        mismatches = args.mismatches
-        assumed = [name for name in mismatches if mismatches[name].consequence is MismatchConsequence.DEFAULT_ASSUMED]
-        if assumed:
-            self.warn_once(
-                "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
-                parameters=", ".join(assumed),
-                what_to_do="if a default has changed since, check the undos of the older calls",
-            )
-        stored = parse_json_object(effect.answer)
-        result = decode_bytes(stored.get("returned"), stored.get("shape"))
+        _warn_of_legacy_defaults(self, args)
+        stored_result = parse_json_object(effect.answer)
+        # JSON has no bytes, so they were stored in base64. "shape" has the type information that locates them.
+        result = decode_bytes(stored_result.get("returned"), stored_result.get("shape"))
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
-
-    def require_answer(self, found: object) -> None:
-        """Reject a `lookup` result that may mean "not found", since accepting it would mark the call successful."""
-        if may_mean_absent(found):
-            self.reject_finding(f"an empty or unread {type(found).__name__}")
-
-    def reject_finding(self, what: str) -> NoReturn:
-        """Warn and raise UsageError for an invalid `lookup` result, described by `what`. The effect stays unknown."""
-        advice = "return the tool's answer, or None if the backend has no effect of the call"
-        self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
-        raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
 
     def old_state(self, body: bytes | None) -> Any:
         """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
@@ -257,6 +266,23 @@ class FencedTool:
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
+    # ---- validating what `lookup` returns ----------------------------------------------------------------------------
+
+    def require_answer(self, found: object) -> None:
+        """Raise UsageError if `lookup` returned an ambiguous value, such as `[]`, False or an iterator.
+
+        A lookup reports "not found" with None, and an accepted value becomes the result of a successful call. A search
+        that returns `[]` for "no match" would thus confirm a booking that was never made.
+        """
+        if may_mean_absent(found):
+            self.reject_finding(f"an empty or unread {type(found).__name__}")
+
+    def reject_finding(self, what: str) -> NoReturn:
+        """Warn and raise UsageError for an invalid `lookup` result, described by `what`. The effect stays unknown."""
+        advice = "return the tool's answer, or None if the backend has no effect of the call"
+        self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
+        raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
+
 
 def find_fenced_tool(obj: object) -> FencedTool | None:
     """Return the `FencedTool` of a function or framework tool object, or None if it is not fenced."""
@@ -265,3 +291,14 @@ def find_fenced_tool(obj: object) -> FencedTool | None:
         if isinstance(tool, FencedTool):
             return tool
     return None
+
+
+def _warn_of_legacy_defaults(tool: FencedTool, args: UndoArguments) -> None:
+    mismatches = args.mismatches
+    assumed = [name for name in mismatches if mismatches[name].consequence is MismatchConsequence.DEFAULT_ASSUMED]
+    if assumed:
+        tool.warn_once(
+            "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
+            parameters=", ".join(assumed),
+            what_to_do="if a default has changed since, check the undos of the older calls",
+        )

@@ -1,10 +1,15 @@
 """Implements `epochfence audit export`: copies a range of the log into Avro files that can be verified offline.
 
-An export has one file per topic-partition, and a manifest that is written last. It contains only whole transactions,
-each *sealed* by a final checkpoint (the input offsets and hash chain at that point).
+The processor reads events from the input topics, writes a numbered (`seq`) decision for each, and keeps the state of
+every call in the epoch table. The last decision of each transaction carries a *checkpoint*: the input offsets consumed
+so far, and a running hash. An export must begin and end at checkpoints to be verifiable:
 
-The processor may be running, so each partition is read in this order: epoch table (the current state of each call),
-decisions, inputs. Whatever one of them refers to is then present in the next.
+    decisions, * has a checkpoint:   1  2* 3  4  5* 6  7* 8
+    requested:                                4  5  6
+    exported:                              3  4  5  6  7     with the inputs between checkpoints 2 and 7
+
+`export` runs a `_PartitionExport` for each partition, which writes one file per topic. It then copies the schemas, and
+writes the manifest last, so an interrupted export has none.
 """
 
 import os
@@ -164,6 +169,8 @@ class _ExportFileWriter:
 
 
 class _PartitionExport:
+    """Exports one partition. `manifest_entry` and `rules_version` are valid after `run`."""
+
     def __init__(self, log: Archive, partition: int, requested: RequestedRange, writer: _ExportFileWriter) -> None:
         self._log = log
         self._partition = partition
@@ -171,9 +178,12 @@ class _PartitionExport:
         self._writer = writer
         self._history = log.partition(partition)
         self._topic_metadata = log.facts
+        # Set by `_export_table`: the seq of the last decision that the table reflects.
+        self._table_seq: int | None = None
+        # Set by `_export_decisions`: the checkpoints just before and at the end of the exported decisions, and the
+        # highest version of the protocol's rules among those decisions.
         self._start_checkpoint: Checkpoint | None = None
         self._end_checkpoint: Checkpoint | None = None
-        self._table_seq: int | None = None
         self.rules_version = 1
 
     @property
@@ -187,22 +197,45 @@ class _PartitionExport:
         )
 
     def run(self) -> "_PartitionExport":
+        """Export the table, then the decisions, then the inputs.
+
+        The processor may be appending meanwhile. The table derives from the decisions, and those from the inputs, so in
+        any other order a file could refer to records that were written after their own topic was copied.
+        """
         is_open_ended = self._requested.until_ms is None and self._requested.to_offset is None
-        table_topic = self._topic_metadata.table_topic
-        table_bounds = self._history.bounds(table_topic)
+        table_bounds = self._history.bounds(self._topic_metadata.table_topic)
         if is_open_ended:
-            self._writer.write(EPOCH_TABLE, self._partition, table_bounds, self._read_table(table_bounds))
-        bounds = self._resolve_decision_bounds()
+            self._export_table(table_bounds)
+        self._export_decisions()
+        self._record_table_truncation(table_bounds)
+        self._export_inputs(is_open_ended)
+        return self
+
+    def _export_table(self, bounds: Bounds) -> None:
+        self._writer.write(EPOCH_TABLE, self._partition, bounds, self._read_table(bounds))
+
+    def _export_decisions(self) -> None:
+        bounds, self._start_checkpoint = self._find_decision_range()
+        self._end_checkpoint = self._start_checkpoint  # advances as the writer consumes `_read_decisions`
         self._writer.write(DECISIONS, self._partition, bounds, self._read_decisions(bounds))
-        if self._table_seq is not None and self._end_checkpoint is not None:
-            last_seq = self._end_checkpoint.seq
-            if is_table_truncated(self._history, table_topic, table_bounds.high_watermark, self._table_seq, last_seq):
-                # Store the seq that the table should have, so that verifying the export reports the loss.
-                self._table_seq = last_seq
+
+    def _record_table_truncation(self, table_bounds: Bounds) -> None:
+        """If the table has lost its newest records, make sure that verifying the export reports it.
+
+        An exported table may be far behind the decisions just because it was read first, so the verifier only requires
+        it to reach the manifest's `table_seq`. If the table in the log itself is too far behind, require the last seq.
+        """
+        if self._table_seq is None or self._end_checkpoint is None:
+            return
+        topic = self._topic_metadata.table_topic
+        last_seq = self._end_checkpoint.seq
+        if is_table_truncated(self._history, topic, table_bounds.high_watermark, self._table_seq, last_seq):
+            self._table_seq = last_seq
+
+    def _export_inputs(self, is_open_ended: bool) -> None:
         for topic_index, (topic, name) in enumerate(zip(self._topic_metadata.input_topics, INPUT_TOPICS, strict=True)):
             bounds = self._fetch_input_bounds(topic_index, topic, is_open_ended)
             self._writer.write(name, self._partition, bounds, self._history.read(topic, *bounds))
-        return self
 
     def _read_table(self, bounds: Bounds) -> Iterator[LogRecord]:
         """Yield the epoch table's records, then set `_table_seq` from its checkpoint."""
@@ -214,8 +247,8 @@ class _PartitionExport:
         with suppress(DecodeError):
             self._table_seq = OutputDecoder(self._log.lookup).decode_checkpoint(checkpoint_bytes).seq
 
-    def _resolve_decision_bounds(self) -> Bounds:
-        """Return the offsets to export, widened back to a transaction boundary, and set the start checkpoint."""
+    def _find_decision_range(self) -> tuple[Bounds, Checkpoint | None]:
+        """Return the offsets to export, widened back to the start of a transaction, and the checkpoint before them."""
         requested = self._requested
         topic = self._topic_metadata.decisions_topic
         earliest, end = self._history.bounds(topic)
@@ -226,20 +259,23 @@ class _PartitionExport:
         if requested.to_offset is not None:
             stop = min(stop, requested.to_offset)
         preceding = self._find_checkpoint_before(earliest, start)
-        if preceding is None:  # `begins_after` is None unless the source itself starts mid-log
-            self._start_checkpoint = self._end_checkpoint = self._log.partitions[self._partition].begins_after
-            return Bounds(earliest, max(start, stop))
+        if preceding is None:
+            # Start where the source does. It supplies a checkpoint only if it lacks the beginning of the log, e.g.
+            # because that was archived.
+            return Bounds(earliest, max(start, stop)), self._log.partitions[self._partition].begins_after
         offset, checkpoint = preceding
         if not is_valid_checkpoint(checkpoint, self._topic_metadata):
             raise LogError(
                 f"{topic}[{self._partition}]@{offset}: the checkpoint before the range is damaged, so the beginning of "
                 "the range is unknown. Export the whole partition. `epochfence audit verify` shows more"
             )
-        self._start_checkpoint = self._end_checkpoint = checkpoint
-        return Bounds(offset + 1, max(start, stop))
+        return Bounds(offset + 1, max(start, stop)), checkpoint
 
     def _find_checkpoint_before(self, earliest: int, end_offset: int) -> tuple[int, Checkpoint] | None:
-        """Return (offset, checkpoint) for the last valid checkpoint before `end_offset`. Scans a growing window."""
+        """Return (offset, checkpoint) for the end of the last complete transaction before `end_offset`.
+
+        A topic can only be read forwards, so scan a growing window that ends there.
+        """
         lookback = _INITIAL_LOOKBACK_OFFSETS
         while end_offset > earliest:
             newest = None
@@ -254,12 +290,15 @@ class _PartitionExport:
         return None
 
     def _read_decisions(self, bounds: Bounds) -> Iterator[LogRecord]:
-        """Yield every record of `decisions`, valid or not, while tracking `rules_version` and the end checkpoint."""
-        head = None
+        """Yield the records in `bounds`, and any more that complete the last transaction.
+
+        Invalid records are included, so that an audit of the export finds them too.
+        """
+        chain_start = None
         if self._start_checkpoint is not None:
-            head = SealHead(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
+            chain_start = SealHead(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
         reader = create_decision_reader(self._log, self._partition)
-        for logged, ends_transaction in reader.read_complete_transactions(bounds, head):
+        for logged, ends_transaction in reader.read_complete_transactions(bounds, chain_start):
             if logged.decision is not None:
                 self.rules_version = max(self.rules_version, logged.decision.rules_version)
                 if ends_transaction:

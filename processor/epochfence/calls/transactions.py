@@ -1,17 +1,26 @@
-"""Transactions (sagas): blocks of user code whose fenced calls are rolled back together.
+"""Transactions (sagas): blocks of user code whose tool calls are rolled back together.
 
-A transaction is a parent call whose "tool" just waits for the block to exit. If the block raises or times out, that
-call is aborted, which undoes its nested calls. `Ended` is a call's result, and `Run` its state in this process.
+    async with fence.transaction("trip"):
+        await book_flight()
+        await book_hotel()  # if this raises, or the process dies here, the flight is cancelled
 
-No call may be in flight at commit:
+Aborting a call already undoes the calls nested in it. So a transaction is logged as a call of its own, whose "tool"
+just waits for the block to exit. The context manager (`TransactionBlock`) drives it:
 
-1. A call whose caller stops waiting is *abandoned* and rolled back immediately. Later calls in the block wait until
-   that is durable, so that its undo cannot remove their effects.
-2. `end` waits for every call that still has a waiting caller.
-3. `end` rolls back every call that could still have an effect unknown to any caller.
+1. `begin` requests that call in a background task, and returns once its tool, `_execute`, has started.
+2. The block runs. For each of its calls, a `CallWaiter` awaits `until_calls_may_start` and then calls `add`.
+3. `end` lets `_execute` return, which commits, or makes it raise, which rolls everything back.
 
-The block may also stop waiting for a task or thread without cancelling it. That task still gets its result, which the
-block may read, so the effect stays and the commit logs a warning.
+A call that is still in flight could take effect after the commit, although the block has carried on without it, e.g.
+by booking another hotel. So before a commit, `_drain_calls` resolves each such call:
+
+| the call | example | what happens |
+|---|---|---|
+| is *abandoned*: its caller stopped waiting | `wait_for(book(), 1)` expired | rolled back |
+| was reported to its caller as aborted | the tool's own timeout expired | rolled back |
+| is *left running* in a task or thread | `create_task(book())`, never awaited | awaited and kept, with a warning |
+
+The last kind is kept because its task still gets the result, and the application may read it there.
 """
 
 import asyncio
@@ -43,9 +52,9 @@ log = Logger()
 
 @dataclass(eq=False)
 class NestedCall:
-    """A request made in a transaction's block.
+    """A call requested in a transaction's block. `task` returns its result, an `Ended`.
 
-    `roll_back` aborts or undoes it when its caller will not get the result, and returns the new state.
+    `roll_back` aborts or undoes the call, and returns the new state.
     """
 
     tool: str
@@ -74,34 +83,50 @@ class Transaction:
         self._run_request = run
         self.name = name
         self._tool = replace(tool, timeout_ms=timeout_ms)
-        self._direct_calls: list[NestedCall] = []
-        self._all_calls: list[NestedCall] = []
-        """The direct calls plus those of nested transactions."""
-        self.enclosing: Transaction | None = None
-        """The parent transaction, if this one is nested."""
-        self._rollback_tasks: list[asyncio.Task[Ended | None]] = []
-        self.checks_of_callers: set[Callable[[], None]] = set()
-        """Polling callbacks for callers that cannot signal cancellation. Each abandons its call if the caller left."""
-        self.future_of_block: object = None
-        """The task, or the thread's future, that entered the block."""
+
+        # Set by `begin`.
         self.outer: Run | None = None
-        """The parent run for the block's calls. Set by `begin`."""
+        """The transaction's own call, which the block's calls name as their parent."""
         self.is_repeated = False
         """Whether this replays a committed transaction. Its calls return stored results, and no new call may start."""
         self.number = 0
         """The number of earlier transactions with this name that were undone."""
 
+        # Set by the context manager on entry.
+        self.enclosing: Transaction | None = None
+        """The parent transaction, if this one is nested."""
+        self.future_of_block: object = None
+        """The task, or the thread's future, that entered the block."""
+
+        # Filled while the block runs.
+        self._direct_calls: list[NestedCall] = []
+        self._all_calls: list[NestedCall] = []
+        """The direct calls plus those of nested transactions."""
+        self._rollback_tasks: list[asyncio.Task[Ended | None]] = []
+        self.checks_of_callers: set[Callable[[], None]] = set()
+        """A thread is not told when `wait_for(to_thread(book), 1)` expires, so that must be polled.
+
+        For each call from such a thread, `CallWaiter` adds a callback that abandons it if the wait was cancelled.
+        """
+
     async def begin(
         self, conversation: str | None, outer: Run | None, step: str = "", occurrence: int = 0
     ) -> Ended | None:
-        """Open the transaction and return None, or return the result of an earlier one that prevents it.
+        """Open the transaction. Return None if the block may run, or else the result that prevents it.
 
-        The transaction's name is scoped to its conversation, its parent call (`outer`) and its `step`.
+        The call_id is derived from the name and these arguments, so a retry finds the earlier transaction in the log.
+        If that has committed, the block runs as a replay (`is_repeated`).
+
+        - `outer`: the call in which the transaction itself is nested, if any.
+        - `step`: identifies the model message that is being handled.
+        - `occurrence`: the number of earlier transactions with this name in the step.
         """
+        # A rollback finds the nested calls in a ledger, a list stored in the log. Fail early if the processor has no
+        # ledgers, because it is still held at an older rules version during an upgrade.
         ledger = self._services.call_log.ledger(ledgers.conversation(conversation or self.name))
-        await ledger.require_head("a transaction")  # fail early if the processor does not support ledgers
+        await ledger.require_head("a transaction")
         loop = asyncio.get_running_loop()
-        self._started: asyncio.Future[Run] = loop.create_future()
+        self._tool_started: asyncio.Future[Run] = loop.create_future()
         self._block_exit: asyncio.Future[BaseException | None] = loop.create_future()
         parts = [self._services.agent + self.name]
         if conversation:
@@ -110,57 +135,62 @@ class Transaction:
             parts.append(str(outer.lineage))  # identifies the parent call
         if step:
             parts.append(step)
-        if occurrence:  # the number of earlier transactions with this name in the step
+        if occurrence:
             parts.append(f"#{occurrence}")
 
-        def run_id(number: int) -> str:
-            self.number = number  # track the run that the request has reached
+        def select_call_id(number: int) -> str:
+            # A transaction that was undone is retried under a new call_id, for which the request calls this again.
+            self.number = number
             return _build_call_id(*parts, str(number))
 
         arguments = json.dumps({"name": self.name}).encode()
-        identity = Key(run_id(0), run_id=run_id, step=step)
+        identity = Key(select_call_id(0), run_id=select_call_id, step=step)
         request = Request(self._tool, arguments, self._execute, identity, conversation or self.name, outer)
         request.undo_if_cancelled = True
-        self._call_task = asyncio.ensure_future(self._run_request(request))
+        self._own_call_task = asyncio.ensure_future(self._run_request(request))
         try:
-            futures: list[asyncio.Future[Any]] = [self._call_task, self._started]
+            futures: list[asyncio.Future[Any]] = [self._own_call_task, self._tool_started]
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except BaseException as error:
             self._block_exit.set_result(error)
-            self._call_task.cancel()
+            self._own_call_task.cancel()
             raise
-        if self._started.done():
-            self.outer = self._started.result()
+        if self._tool_started.done():
+            self.outer = self._tool_started.result()
             return None
-        # The request ended without starting the block, for example with the outcome of an earlier transaction.
-        call_result = self._call_task.result()
+        # The request ended without running `_execute`, for example with the outcome of an earlier transaction.
+        call_result = self._own_call_task.result()
         if not isinstance(call_result.outcome, Committed):
             return call_result
-        self.is_repeated = True
-        self.outer = Run(self._tool, call_result.outcome.call_id, outer, self._services.record_heartbeat)
-        self.outer.mark_opened(call_result.outcome.incarnation, lineage=None)
-        self.outer.has_ended = True  # rejects new nested calls
+        self._prepare_replay(call_result.outcome, outer)
         return None
+
+    def _prepare_replay(self, committed: Committed, parent: Run | None) -> None:
+        """Make the committed transaction the parent of the block's calls, so that they find their stored results."""
+        self.is_repeated = True
+        self.outer = Run(self._tool, committed.call_id, parent, self._services.record_heartbeat)
+        self.outer.mark_opened(committed.incarnation, lineage=None)
+        self.outer.has_ended = True  # rejects new nested calls
 
     async def _execute(self, call: RunningCall) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
-        self._started.set_result(call.run)
+        self._tool_started.set_result(call.run)
         error = await self._block_exit
         if error is not None:
             if call.run.unlogged_arguments:
-                withhold_message(error)  # it may quote them, so keep it out of the log
+                withhold_message(error)  # the message may quote arguments that must stay out of the log
             raise AbortedError(error)
         return b"{}"
 
     # ---- nested calls ------------------------------------------------------------------------------------------------
 
     async def until_calls_may_start(self) -> None:
-        """Wait until the abandoned calls are durably rolled back."""
-        self._check_callers()
+        """Wait until abandoned calls are durably rolled back, so that their undos cannot remove a new call's effect."""
+        self._abandon_cancelled_thread_calls()
         while pending := [task for task in self._rollback_tasks if not task.done()]:
             await asyncio.wait(pending)
 
-    def _check_callers(self) -> None:
+    def _abandon_cancelled_thread_calls(self) -> None:
         for check in list(self.checks_of_callers):
             check()
 
@@ -173,7 +203,11 @@ class Transaction:
             transaction = transaction.enclosing
 
     def abandon(self, call: NestedCall, *, may_be_repeated: bool) -> None:
-        """Roll back a call whose caller stopped waiting. With `may_be_repeated`, defer that until `end`."""
+        """Roll back a call whose caller stopped waiting.
+
+        `may_be_repeated` is set if the model requested the call. The request may then be repeated and receive the
+        result after all, so the rollback is deferred until `end`.
+        """
         call.is_abandoned = True
         if not may_be_repeated:
             self._start_rollback(call)
@@ -196,17 +230,20 @@ class Transaction:
         return all(tools[self._services.agent + name].undo is not None for name in self.calls_with_effect.values())
 
     async def _drain_calls(self) -> None:
-        """Wait for awaited calls and roll back unobserved ones. Stop at the deadline, which undoes everything."""
+        """Wait for the calls that still have a caller, then roll back the unobserved ones, until none is left.
+
+        Stop early if the transaction times out or is aborted, since that undoes all its calls anyway.
+        """
         # Let a task created on the block's last line start.
         await asyncio.sleep(0)
-        self._check_callers()
+        self._abandon_cancelled_thread_calls()
         for call in self._direct_calls:
             call.is_left_running |= not call.task.done()
-        while not self._call_task.done() and not self._block_exit.done():
+        while not self._own_call_task.done() and not self._block_exit.done():
             awaited: list[asyncio.Future[Any]] = [call.task for call in self._direct_calls if not call.is_abandoned]
             pending = [task for task in (*awaited, *self._rollback_tasks) if not task.done()]
             if pending:
-                await asyncio.wait([*pending, self._call_task], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([*pending, self._own_call_task], return_when=asyncio.FIRST_COMPLETED)
                 # Let the finished call's caller resume, since it may start another call.
                 await asyncio.sleep(0)
                 continue
@@ -239,9 +276,11 @@ class Transaction:
             )
 
     def _find_unobserved_calls(self) -> list[NestedCall]:
-        """Return the calls that could take effect without the block knowing.
+        """Return the calls that could take effect without the block knowing, and whose rollback has not started.
 
-        These are abandoned calls, and timed-out ones, which may still succeed under `in_doubt="finish"`.
+        These are abandoned calls, and those reported as aborted (`Compensating`), which may still succeed if the tool
+        has `in_doubt="finish"`. Several requests can share one call_id. If any of them delivered a success, the block
+        relies on the effect, so the call must stay.
         """
         observed = [call.result.outcome for call in self._direct_calls if call.result and not call.is_abandoned]
         succeeded_ids = {outcome.call_id for outcome in observed if isinstance(outcome, Committed)}
@@ -262,7 +301,7 @@ class Transaction:
         if isinstance(error, ClusterError):
             raise error
         call_result = call.rollback_task.result() if error is None else None
-        # `run` is None if another request opened the call.
+        # Without a `run`, the success belongs to another request, and this one was not meant to undo it.
         if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self.name)
@@ -291,7 +330,7 @@ class Transaction:
             self.abort(interruption)
             raise
         self._end_block(error)
-        call_result = await asyncio.shield(self._call_task)
+        call_result = await asyncio.shield(self._own_call_task)
         state = call_result.outcome
         if isinstance(state, Committed):
             self._warn_of_calls_left_running()
@@ -301,6 +340,8 @@ class Transaction:
             async with timeout(self._services.wait_timeout_ms / 1000):
                 report = await self._services.rollback.wait_until_undone(state)
             not_undone = next(iter(report.not_undone), None)
+            # `state` predates the undos, so derive the final one: rolled back (Compensated), unless the transaction's
+            # own undo did not complete and needs an operator (Escalated).
             outcome_type: type[Compensated | Escalated] = Compensated
             if not_undone is not None and not_undone.call_id == state.call_id:
                 outcome_type = Escalated

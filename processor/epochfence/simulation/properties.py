@@ -1,11 +1,23 @@
-"""An independent oracle that checks a trace's decisions against the protocol's safety properties.
+"""Checks the decisions of a simulated run against the protocol's safety properties, without using its state machine.
 
-It sees only events and decisions, like any reader of the log, and tracks each call without using the processor's state
-machine. Terms:
-- *incarnation*: the offset that opened a call. It distinguishes reuses of a call_id.
-- *fence*: advancing the live epoch, after which results of older epochs are rejected.
-- *orphan*: a possible effect, reported by a rejected result, that no commit accounts for.
-- *clean-up*: a further compensation that undoes an orphan. The call is *unsettled* until it succeeds.
+The processor answers each event with one decision, which may *dispatch* (order) a run of the tool or of its undo, the
+compensation. Every dispatch starts a new *epoch* of the call, and only a reply for the newest, live epoch is accepted.
+Here a booking times out and is undone, and then turns out to have succeeded late:
+
+    event                      verdict   live epoch   dispatch
+    ToolCall                   OPEN      1            CALL
+    Timeout, epoch 1           FENCE     2            COMPENSATE
+    Compensation OK, epoch 2   COMMIT    2                         the outcome is final: undone
+    Result SUCCESS, epoch 1    REJECT    3            COMPENSATE   the booking may have landed after its undo
+    Compensation OK, epoch 3   SETTLE    3                         that booking is cleaned up too
+
+The effect that such a rejected result reports is an *orphan*.
+
+`simulate` calls `check_properties`, which goes through the decisions in order:
+
+1. `_start_tracking` checks a call's first decision, and creates its `_TrackedCall`.
+2. Each function in `RULES` checks a later decision against the tracked state, which is the state *before* it.
+3. `_apply_decision` then updates that state.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,6 +30,8 @@ from epochfence.protocol.events import Compensation, Event, Result, Timeout, Too
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, Orphans, Outcome, Reason, Status, Verdict
 
 MAX_REMEMBERED_ORPHANS = 32
+"""The protocol recognizes a redelivered result only among this many of a call's newest orphans."""
+_OMITTED_INCARNATION = -1
 
 
 class _Commit(NamedTuple):
@@ -42,9 +56,10 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _TrackedCall:
-    """The state of one incarnation of a call, as reconstructed from its decisions."""
+    """The state of one call, as reconstructed from its decisions."""
 
     incarnation: int | None
+    """The offset of its ToolCall, which tells it from other calls that reuse the id. None if cancelled before that."""
     live_epoch: int
     status: Status
     call_seq: int  # the number of decisions about the call
@@ -54,14 +69,20 @@ class _TrackedCall:
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
     """(action, epoch) of each dispatch. Only replies to these may commit."""
     commit: _Commit | None = None
-    settled_epoch: int | None = None  # the epoch of the latest successful clean-up
-    unsettled: bool = False
+
+    # Orphans, and the further compensations that clean them up.
+    orphans: list[tuple[str, Outcome]] = field(default_factory=list)  # (execution id, outcome)
     orphan_epoch: int | None = None
     """The live epoch when the latest orphan arrived."""
-    orphans: list[tuple[str, Outcome]] = field(default_factory=list)  # (execution id, outcome)
-    compensation_key: str | None = None  # the idempotency key of the latest compensation
-    key_first_epoch: int = 0  # the first epoch that used this key
-    first_ok_execution: str | None = None  # the execution id of the first successful undo under this key
+    unsettled: bool = False
+    """Whether an orphan is still waiting to be undone."""
+    settled_epoch: int | None = None
+    """The epoch of the latest SETTLE."""
+
+    # The latest compensation's idempotency key, the first epoch that used it, and the first undo to succeed with it.
+    compensation_key: str | None = None
+    key_first_epoch: int = 0
+    first_ok_execution: str | None = None
 
     @property
     def has_sent_compensation(self) -> bool:
@@ -131,6 +152,7 @@ def _check_decision(
 
 
 def _check_unknown_call(call: _TrackedCall | None, event: Event | None, decision: Decision) -> list[str]:
+    """An event that is applied to no call must be rejected, and any effect that it reports must be flagged."""
     violations = []
     if decision.verdict is not Verdict.REJECT or decision.dispatch is not None or decision.status is not None:
         violations.append("a decision about an unknown call must be a REJECT without a dispatch or a status")
@@ -147,7 +169,11 @@ def _check_unknown_call(call: _TrackedCall | None, event: Event | None, decision
 
 
 def _start_tracking(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_TrackedCall, list[str]]:
-    """Check a call's first decision (an open, or a cancellation by an early Timeout). Return state and violations."""
+    """Check a call's first decision, and return the call's state and the violations.
+
+    Normally a ToolCall opens epoch 1. But a Timeout can overtake it, since they are in different topics. That must
+    cancel the call: it goes straight to epoch 2, with no incarnation and no dispatch.
+    """
     status = decision.status or Status.INFLIGHT
     call = _TrackedCall(decision.incarnation, decision.live_epoch, status, call_seq=1, max_body_bytes=max_body_bytes)
     live_token = (decision.incarnation, decision.live_epoch)
@@ -169,11 +195,12 @@ def _get_fence_token(dispatch: Dispatch | None) -> tuple[int, int] | None:
 
 
 def _matches_incarnation(call: _TrackedCall, event: Event) -> bool:
+    """Whether the event is about this use of the call_id. Only a ToolCall or a Timeout may leave that unspecified."""
     if type(event) is ToolCall:
         return True
     if event.incarnation is None:
         return type(event) is Timeout
-    return call.incarnation is not None and event.incarnation in (call.incarnation, -1)
+    return call.incarnation is not None and event.incarnation in (call.incarnation, _OMITTED_INCARNATION)
 
 
 def _may_have_effect(event: Event) -> bool:
@@ -200,6 +227,7 @@ def _check_epoch_monotonic(call: _TrackedCall, event: Event, decision: Decision)
 
 
 def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """Each dispatch has a new epoch, which shuts out older replies. The tool is never dispatched after an undo."""
     dispatch = decision.dispatch
     epoch_advanced = decision.live_epoch > call.live_epoch
     if dispatch is None:
@@ -226,6 +254,7 @@ def _check_only_live_epoch_accepted(call: _TrackedCall, event: Event, decision: 
 
 
 def _check_single_commit(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """A call commits at most once, with a definite reply to the live dispatch. Later decisions repeat that commit."""
     reported = _extract_commit(decision)
     if decision.verdict is not Verdict.COMMIT:
         if reported == call.commit:
@@ -250,6 +279,7 @@ def _check_single_commit(call: _TrackedCall, event: Event, decision: Decision) -
 
 
 def _check_no_ghost_write(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """No result commits once an undo was sent, and no undo is sent once a success has committed."""
     committed = decision.verdict is Verdict.COMMIT and type(event) is Result
     if committed and call.has_sent_compensation:
         return (
@@ -263,6 +293,7 @@ def _check_no_ghost_write(call: _TrackedCall, event: Event, decision: Decision) 
 
 
 def _check_settle_ends_clean_up(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """SETTLE accepts the success of a compensation that was dispatched after the commit, once per epoch."""
     if decision.verdict is not Verdict.SETTLE:
         return None
     was_dispatched = (Action.COMPENSATE, call.live_epoch) in call.dispatched
@@ -272,20 +303,23 @@ def _check_settle_ends_clean_up(call: _TrackedCall, event: Event, decision: Deci
 
 
 def _check_orphan_flag(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
-    if decision.orphaned_effect == _is_orphan(call, event, decision):
+    if decision.orphaned_effect == _is_new_orphan(call, event, decision):
         return None
     if decision.orphaned_effect:
         return "an effect was flagged as orphaned, but belongs to a commit or an open epoch, or was flagged before"
     return "an effect that belongs to no commit was rejected and not flagged"
 
 
-def _is_orphan(call: _TrackedCall, event: Event, decision: Decision) -> bool:
+def _is_new_orphan(call: _TrackedCall, event: Event, decision: Decision) -> bool:
+    """Whether this is the first report of a possible effect that the outcome of the call does not account for."""
     if type(event) is not Result or not _may_have_effect(event) or decision.verdict is not Verdict.REJECT:
         return False
     if not _matches_incarnation(call, event):
-        return True
-    if call.status is Status.INFLIGHT or call.has_committed_success:
-        return False
+        return True  # the effect is another call's, so this call's outcome cannot account for it
+    if call.status is Status.INFLIGHT:
+        return False  # the call can still succeed or be undone, and either accounts for the effect
+    if call.has_committed_success:
+        return False  # the effect is wanted
     return (event.execution_id, event.outcome) not in call.orphans[-MAX_REMEMBERED_ORPHANS:]
 
 
@@ -298,7 +332,11 @@ def _check_unsettled_flag(call: _TrackedCall, event: Event, decision: Decision) 
 
 
 def _should_be_unsettled(call: _TrackedCall, event: Event, decision: Decision) -> bool:
-    if call.compensates_orphans and _matches_incarnation(call, event) and _is_orphan(call, event, decision):
+    """A call that compensates orphans is unsettled from an orphan's arrival until an undo dispatched later succeeds.
+
+    An undo that was already in flight does not count, because it may have run before the effect landed.
+    """
+    if call.compensates_orphans and _matches_incarnation(call, event) and _is_new_orphan(call, event, decision):
         return True
     undone = type(event) is Compensation and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     if undone and call.orphan_epoch is not None and call.live_epoch > call.orphan_epoch:
@@ -307,6 +345,7 @@ def _should_be_unsettled(call: _TrackedCall, event: Event, decision: Decision) -
 
 
 def _check_epoch_budget(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """Only an operator may exceed `max_epochs`, and a call is escalated to one only when its epochs are used up."""
     exhausted = call.live_epoch >= call.max_epochs
     if decision.live_epoch > call.live_epoch and exhausted and not _is_operator_timeout(event):
         return f"epoch {decision.live_epoch} was raised without an operator, and max_epochs is {call.max_epochs}"
@@ -323,18 +362,24 @@ def _is_operator_timeout(event: Event) -> bool:
 
 
 def _check_compensation_key(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
-    """The idempotency key of compensations must change if and only if there is a new effect to undo."""
+    """The idempotency key of compensations must change if and only if there is a new effect to undo.
+
+    Undos are deduplicated by this key. A retry with a new key could undo twice, and an orphan's undo with the old key
+    would be skipped.
+    """
     dispatch = decision.dispatch
     if dispatch is None or dispatch.action is not Action.COMPENSATE or call.compensation_key is None:
         return None
-    new_effect = _should_be_unsettled(call, event, decision) and _is_orphan(call, event, decision)
-    new_effect |= call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch
-    if (dispatch.idempotency_key != call.compensation_key) == new_effect:
+    has_orphan_now = _should_be_unsettled(call, event, decision) and _is_new_orphan(call, event, decision)
+    had_orphan_since_key = call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch
+    has_key_changed = dispatch.idempotency_key != call.compensation_key
+    if has_key_changed == (has_orphan_now or had_orphan_since_key):
         return None
     return f"the compensation key went from {call.compensation_key} to {dispatch.idempotency_key}"
 
 
 def _check_double_compensation(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """If two different executions of an undo succeed under one key, deduplication failed, which must be reported."""
     execution_id = _get_successful_undo_id(call, event)
     is_double = execution_id is not None and call.first_ok_execution not in (None, execution_id)
     if (decision.reason is Reason.DOUBLE_COMPENSATION) == is_double:
@@ -372,11 +417,13 @@ RULES: tuple[PropertyCheck, ...] = (
 
 
 def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> None:
-    if _matches_incarnation(call, event) and _is_orphan(call, event, decision):
+    if _matches_incarnation(call, event) and _is_new_orphan(call, event, decision):
         assert type(event) is Result
         call.orphans.append((event.execution_id, event.outcome))
+        # A call that does not compensate orphans only reports them. Since rules version 2, an operator can still ask
+        # for the undo after the commit, and that undo needs a new key too.
         if call.compensates_orphans or (call.commit is not None and decision.rules_version >= 2):
-            call.orphan_epoch = call.live_epoch  # since rules 2, also for an orphan that is only reported
+            call.orphan_epoch = call.live_epoch
     if call.first_ok_execution is None:
         call.first_ok_execution = _get_successful_undo_id(call, event)
     if decision.verdict is Verdict.SETTLE:

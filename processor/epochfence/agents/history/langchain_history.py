@@ -1,8 +1,17 @@
-"""Describe a LangGraph state as a `History`, which `restoring` compares with the log to find lost tool calls.
+"""Summarize a LangGraph state as a `History`, which `restoring` compares with the log to find lost tool calls.
 
-For example, `book` succeeds, but the process dies before the graph saves the result. The log then has a call that the
-history has not *answered*. Only results after the *bookmark* are compared: a cursor into the log, saved in the graph
-state and on each model reply. A *turn* is a user message and everything up to the model's final reply.
+Suppose that `book` succeeds, but the process dies before the graph saves the result. The model would book again,
+unless the call is *restored*: copied from the log into the messages. To find such calls without comparing the whole
+conversation, a *bookmark* records the log position up to which the messages are known to be complete.
+
+1. When the model replies, the adapter stores the bookmark on the reply (`with_bookmark`). The graph state can hold one
+   as well (`get_bookmark`).
+2. Before the next model request, `langchain_replay` calls `describe_messages`. That finds the bookmarked reply, and
+   lists the tool results that follow it.
+3. `restoring` reads the log from the bookmark on, and returns the calls that are missing from that list.
+
+The adapter also calls `build_history`, e.g. to undo all calls made after an earlier state, and `find_turn`, to tag
+each call with the user message that led to it.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -46,6 +55,12 @@ def build_history(state: Any, config: RunnableConfig) -> History:
     return describe_messages(to_messages(get_messages(state)), get_bookmark(state), config, tools=None, stable_count=0)
 
 
+def with_bookmark(message: Any, bookmark: str | None) -> Any:
+    if bookmark is None or not isinstance(message, AIMessage):
+        return message
+    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
+
+
 def get_bookmark(state: Any) -> str | None:
     return state.get(BOOKMARK) if isinstance(state, Mapping) else None
 
@@ -57,31 +72,42 @@ def describe_messages(
     tools: Collection[str] | None,
     stable_count: int,
 ) -> History:
-    """Build the History. The first `stable_count` messages precede the last bookmarked reply, and are read lazily."""
+    """Build the History. `tools` has the names of the model's tools, or is None to allow any.
+
+    This runs before every model request, so it avoids reading old messages. The caller passes the index of the last
+    bookmarked reply as `stable_count` if it has checked that every call before it has a result, and otherwise 0.
+
+        stored:  user, reply, result, ..., user, | bookmarked reply, result, user
+                 stable: read only on demand     | recent
+    """
     if stable_count and bookmark not in (None, stored[stable_count].response_metadata[BOOKMARK]):
-        stable_count = 0  # the bookmark may belong to one of the skipped messages
-    wrapped = wrap_messages(stored[stable_count:])
-    messages = [message.item for message in wrapped]
-    bookmark, bookmark_index = _locate_bookmark(messages, bookmark)
+        stable_count = 0  # the bookmark is not that reply's, so the older messages must be searched for it
+    # Wrapping classifies each message, and drops the calls that an attempt to restore them left without a result.
+    recent_wrapped = wrap_messages(stored[stable_count:])
+    recent = [message.item for message in recent_wrapped]
+    bookmark, bookmark_index = _locate_bookmark(recent, bookmark)
     is_bookmark_only_in_state = bookmark is not None and bookmark_index is None
-    after_bookmark = messages[bookmark_index:]
+    start = 0 if bookmark_index is None else bookmark_index
+    after_bookmark = recent[start:]
     answered = _list_answered_calls(after_bookmark, config)
-    get_possible_denials = partial(_get_possible_denials, after_bookmark)
+    get_unverified_results = partial(_get_unverified_results, after_bookmark)
     return History(
         conversation=get_thread_id(config),
         bookmark=bookmark,
         answered=answered,
-        said=LazyList(partial(_list_texts, stored, stable_count, messages)),  # a notice found here is not repeated
-        tool_call_ids=LazyList(partial(_list_tool_call_ids, stored, stable_count, messages)),
-        tools=tools,  # the names of the model's tools, or None for any
-        unanswered=ordering.find_unanswered_calls(wrapped),
+        said=LazyList(partial(_list_texts, stored, stable_count, recent)),
+        tool_call_ids=LazyList(partial(_list_tool_call_ids, stored, stable_count, recent)),
+        tools=tools,
+        unanswered=ordering.find_unanswered_calls(recent_wrapped),
         successes=_find_restored_successes(stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}),
         turn=_find_turn(stored, config),
-        inserts_earlier_calls=True,  # lost calls of earlier turns go before the user's message
-        messages=() if is_bookmark_only_in_state else wrapped[bookmark_index:],  # used only for a rewind
-        answers_to=get_possible_denials,
-        # The calls with a possible denial that the model has not read yet.
-        bypassed=set(filter(get_possible_denials, ordering.find_unread_result_ids(wrapped))),
+        inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
+        # A rollback to this state uses `messages` to find where the state ends in the log. If there is a bookmark, it
+        # assumes that the first message carries it.
+        messages=() if is_bookmark_only_in_state else recent_wrapped[start:],
+        answers_to=get_unverified_results,
+        # The calls with an unverified result that the model has not read yet.
+        bypassed=set(filter(get_unverified_results, ordering.find_unread_result_ids(recent_wrapped))),
         list_calls=partial(_list_calls, stored),
     )
 
@@ -96,10 +122,11 @@ def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> t
 
 
 def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
-    """Return the (tool_call_id, tool) of each call that has a real result."""
+    """Return (tool_call_id, tool) for each result, except the placeholders that interrupted calls were given."""
     tool_by_id = {call["id"]: call["name"] for message in messages for call in getattr(message, "tool_calls", ())}
     namespace = get_namespace(config)
-    # Treat the calls of parallel agents as answered, so that they are not restored into this history.
+    # Parallel agents, each in its own LangGraph namespace, log their calls in the same conversation. Count those calls
+    # as answered, or they would look lost and be restored into this agent's messages.
     answered = [(call.tool_call_id, call.tool) for call in get_step_calls(config) if call.namespace != namespace]
     for message in messages:
         if isinstance(message, ToolMessage) and not rules.is_placeholder_result(message.text):
@@ -108,12 +135,13 @@ def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig
 
 
 def _list_texts(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
+    """List the texts in which `restoring` looks for its earlier notices to the model, so as not to repeat them."""
     texts = [_get_text(message) for message in stored[:stable_count] if message.type in ("human", "tool")]
     return texts + [_get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
 
 
 def _list_tool_call_ids(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
-    """List all tool_call_ids. In the stable prefix every call has a result, so the results supply the ids."""
+    """List the ids that a restored call must not reuse. Every stable call has a result, which supplies its id."""
     ids = [message.tool_call_id for message in stored[:stable_count] if message.type == "tool"]
     replies = [message for message in recent if isinstance(message, AIMessage)]
     return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
@@ -124,7 +152,38 @@ def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
     return [(call["id"] or "", call["name"]) for reply in replies for call in reply.tool_calls]
 
 
+def _find_restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
+    """Return the log's call_ids of the successful calls that are already restored, so that none is restored twice.
+
+    Calls are restored by a generated AIMessage that requests them again, and describes them under REPLAY_KEY. One
+    counts only if its result was saved too.
+    """
+    successes = set()
+    for message in stored:
+        for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
+            successful_call_id = metadata["success"]
+            if successful_call_id and tool_call_id in answered_ids:
+                successes.add(successful_call_id)
+    return successes
+
+
+def _is_unverified(result: ToolMessage) -> bool:
+    """Whether the adapter's tags fail to show that a `@fenced` function produced the result."""
+    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
+
+
+def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
+    """Return the contents of a call's results if any of them may not come from the tool, otherwise [].
+
+    An application can write a result itself, such as "Stopped" or a user's denial, although the booking went through.
+    Such results are therefore compared with the log.
+    """
+    results = [item for item in messages if isinstance(item, ToolMessage) and item.tool_call_id == tool_call_id]
+    return [result.content for result in results] if any(map(_is_unverified, results)) else []
+
+
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
+    """Identify the current turn: the latest user message and everything up to the model's final reply."""
     try:
         messages = to_messages(get_messages(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
@@ -133,7 +192,8 @@ def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
 
 
 def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
-    newest = list(islice(_iter_exchanges_reversed(messages), 2))
+    # The latest user message is the first item, or the second if the model has replied to it.
+    newest = list(islice(_iter_dialogue_reversed(messages), 2))
     user_message = next((message.item for message in newest if message.kind is MessageKind.USER), None)
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
@@ -141,12 +201,13 @@ def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | No
     turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
     if turn is None:
         return None
-    # The newest exchange suffices to find the turn, but its text digests cover the entire history.
-    get_digests = cache(lambda: build_text_turn([*_iter_exchanges_reversed(messages)][::-1], _CONTENT_READER))
+    # A resent user message gets a new id, so retries are recognized by digests of the dialogue's text. These must cover
+    # the whole dialogue, whereas `turn` was built from two messages at most.
+    get_digests = cache(lambda: build_text_turn([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
     return replace(turn, texts=get_digests)
 
 
-def _iter_exchanges_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
+def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
     """Yield each user message and the model's last reply to it, newest first. Skip what epochfence added."""
     has_reply = False
     for message in reversed(messages):
@@ -169,28 +230,3 @@ def _get_attachments(message: BaseMessage) -> list[Any]:
 
 
 _CONTENT_READER = ContentReader[Any](_get_text, _get_attachments, lambda message: message.id)
-
-
-def _find_restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
-    successes = set()
-    for message in stored:
-        for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
-            if metadata["success"] and tool_call_id in answered_ids:
-                successes.add(metadata["success"])  # the call_id
-    return successes
-
-
-def _may_be_denial(result: ToolMessage) -> bool:
-    """Whether no fenced function is known to have produced the result, as when a user refuses to approve the call."""
-    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
-
-
-def _get_possible_denials(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
-    results = [item for item in messages if isinstance(item, ToolMessage) and item.tool_call_id == tool_call_id]
-    return [result.content for result in results] if any(map(_may_be_denial, results)) else []
-
-
-def with_bookmark(message: Any, bookmark: str | None) -> Any:
-    if bookmark is None or not isinstance(message, AIMessage):
-        return message
-    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
