@@ -1,8 +1,12 @@
 """Adapter for servers built on the `mcp` package.
 
-A client that may retry after a timeout or crash sends an idempotency key in the request's `_meta`. Without one, every
-request is a new call, which is undone if the client cancels it. Adding `"dev.epochfence/conversation": "trip-7"` to
-`_meta` assigns the call to a conversation.
+An MCP client that times out does not know whether `book` ran. If it retries it may book twice, and if it does not, it
+may leave a booking behind. `FencedTools` prevents both. It reads two optional fields from the request's `_meta`:
+
+- `dev.epochfence/idempotency-key`: a retry with the same key gets the first result. Without a key, every request is a
+  new call, which is undone if the client cancels it.
+- `dev.epochfence/conversation`: groups calls under a name such as "trip-7". If one of them is rolled back later, the
+  conversation's next tool result carries a notice, so that the model stops relying on it.
 
 Example:
 
@@ -111,17 +115,12 @@ class FencedTools(Extension):
         lowlevel.request_handlers[types.CallToolRequest] = handle
 
 
-class AsksClientError(Exception):
-    """Raised by the `execute` callback of `McpToolRequest.run` to request client input before having any effect."""
-
-    @property
-    def question(self) -> Any:
-        """The question for the client."""
-        return self.args[0]
-
-
 class McpToolRequest:
-    """A client's `tools/call` request. `request_handle` is any weakly referenceable object unique to the request."""
+    """A client's `tools/call` request, for `FencedTools` and the FastMCP adapter.
+
+    They describe it with `to_model_call`, execute it with `run_fenced`, and add the texts from `fetch_notices` to the
+    result. `request_handle` is any weakly referenceable object unique to the request.
+    """
 
     _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
     _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
@@ -132,9 +131,13 @@ class McpToolRequest:
         self._name = name
         key, conversation = (_get_meta_string(meta, field) for field in (MCP_KEY, MCP_CONVERSATION))
         self.has_idempotency_key = key is not None
+        # Clients choose their own keys and conversation names. Scope both to the authenticated user, who could
+        # otherwise get another user's results by choosing the same ones.
         access_token = get_access_token()
         scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
-        self.identity = CallIdentity(scope, key or self._get_or_create_id(request_handle), fence.in_log(name))
+        request_id = key or self._get_or_create_id(request_handle)
+        qualified_tool_name = fence.in_log(name)
+        self.identity = CallIdentity(scope, request_id, qualified_tool_name)
         self.conversation = conversation
         if conversation is not None and access_token is not None:
             subject = get_subject(access_token)
@@ -145,10 +148,11 @@ class McpToolRequest:
         return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
     def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
+        request_id = self.identity.step
         return ModelCall(
             lambda: self.identity,
             self._name,
-            self.identity.step,  # the key or the generated id serves as the tool_call_id
+            request_id,
             arguments or {},
             tool=self._fence.tool_of(self._name),
             asks=(InputRequiredResult,),  # this result requests client input, before any effect
@@ -159,7 +163,14 @@ class McpToolRequest:
         )
 
     async def run_fenced(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """Run `handler` in `Fence.around`. An unavailable log raises MCPError instead of producing a tool result."""
+        """Run the server's own `handler` for this request, and return its result.
+
+        The `@fenced` tool logs its call itself. `Fence.around` gives it this request's identity, and rolls it back if
+        the handler fails afterwards, since the client would then never get the result.
+
+        Raises NotDone, whose text is meant for the model, if the call has no result, for example after a timeout. An
+        unavailable log raises MCPError instead.
+        """
         error_texts: list[str] = []
 
         async def execute() -> Any:
@@ -170,23 +181,12 @@ class McpToolRequest:
                 raise
             if is_error(result):
                 error_texts.extend(part.text for part in result.content if isinstance(part, TextContent))
+                # The server reported the failure without raising, so `around` would take it for a success.
                 return ErrorAnswer(result)
             return result
 
         with _convert_to_protocol_errors(), _apply_server_masking(error_texts):
             return await self._fence.around(call, execute)
-
-    async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""
-        with _convert_to_protocol_errors(), _apply_server_masking([]):
-            return await self._fence.run(
-                tool,
-                arguments,
-                execute,
-                identity=lambda: self.identity,
-                asks=(AsksClientError, InputRequiredResult),
-                undo_if_cancelled=not self.has_idempotency_key,
-            )
 
     async def fetch_notices(self) -> list[TextContent]:
         """Fetch notices about the conversation's calls that were rolled back since its previous result."""
@@ -201,9 +201,32 @@ class McpToolRequest:
         except EpochfenceError:
             return []
         bookmarks[self.conversation] = missed.bookmark
-        # Skip updates meant only for histories that mention the call. `for_a_tool` is the unredacted text.
-        texts = [update.for_a_tool for update in missed.news if update.audience is Audience.EVERY]
-        return [TextContent(type="text", text=text) for text in texts]
+        # Some updates suit only a chat history that mentions the call, which cannot be checked here. The others go into
+        # a tool result, where untrusted strings are allowed, so their text may quote the call's arguments.
+        updates = missed.news
+        unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
+        return [TextContent(type="text", text=text) for text in unredacted_texts]
+
+    async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""
+        with _convert_to_protocol_errors(), _apply_server_masking([]):
+            return await self._fence.run(
+                tool,
+                arguments,
+                execute,
+                identity=lambda: self.identity,
+                asks=(AsksClientError, InputRequiredResult),
+                undo_if_cancelled=not self.has_idempotency_key,
+            )
+
+
+class AsksClientError(Exception):
+    """Raised by the `execute` callback of the legacy `McpToolRequest.run` to request input before having any effect."""
+
+    @property
+    def question(self) -> Any:
+        """The question for the client."""
+        return self.args[0]
 
 
 def conversation_of(name: str, *, client_id: str, subject: str | None) -> str:
@@ -224,7 +247,11 @@ def _convert_to_protocol_errors() -> Iterator[None]:
 
 @contextmanager
 def _apply_server_masking(error_texts: list[str]) -> Iterator[None]:
-    """Hide error details in NotDone if the server hides them too, judging by the `error_texts` that it produced."""
+    """Keep NotDone from leaking an exception message that the server hides from its clients.
+
+    NotDone quotes the tool's exception, whereas a server may replace that with a generic text. So the quote stays only
+    if it also occurs in `error_texts`, which the block fills with the errors that the server itself produced.
+    """
     try:
         yield
     except NotDone as error:

@@ -1,14 +1,20 @@
 """Map requests to call ids, so that a repeated request finds its earlier call instead of running the tool again.
 
-- `Identity`: an explicit or random call_id.
-- `Key`: a business key, such as an order number.
-- `StepIdentity`: the tool, arguments and occurrence within a step (one model message).
+An agent calls `book(seat=12)`, crashes, restarts and calls it again. The log admits one call per call_id, so the seat
+is booked once if both requests arrive at the same id. Each class here is one way to get there:
 
-`lifecycle.Call` calls `choose` and tries to open `first_id`. If that id is taken, it checks `is_ours` and may choose
-again. It confirms the final id with `opened`.
+- `Identity`: the caller supplies the id.
+- `Key`: the id comes from a business key, such as an order number.
+- `StepIdentity`: the calls of a *step*, a unit of work that is retried as a whole, get numbered ids.
 
-A call can have several *runs*, each with its own call_id. A new run follows only a run without effect, or the undo of a
-keyed call.
+`lifecycle.Call` drives all three with the same loop, holding the `choosing` lock during each pass:
+
+1. `choose` puts a candidate id in `first_id`, and `Call` tries to open a call with it.
+2. If the id is taken, `is_ours` compares that call with the request. If it is another one, the loop starts over.
+3. `opened` confirms the id.
+
+A call that left no effect, or a keyed call that was undone, may be executed again. Each such *run* needs its own
+call_id: `first_id` is that of run 0, and `run_id` derives the others.
 """
 
 import asyncio
@@ -29,12 +35,16 @@ from epochfence.protocol.events import ToolCall
 log = Logger()
 
 KEY_RETENTION_MS = 400 * 24 * 3600 * 1000
-"""How long a key's run number is retained, so that the key does not fall back to an old idempotency key."""
+"""How long a key's newest run number is retained. See `advance_newest_run`."""
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
 AmbiguityCheck = Callable[[ToolCall], Exception | None]
-"""Return an error if it is unclear whether a stored ToolCall is this call, otherwise None."""
+"""Return an error if it is unclear whether a stored ToolCall is this call, otherwise None.
+
+For example, the tool's parameters changed between a crash and the retry. Running the tool could then book twice, and
+reusing the stored result could skip a booking, so the request must fail.
+"""
 
 
 def build_run_id(first_id: str, number: int) -> str:
@@ -44,11 +54,14 @@ def build_run_id(first_id: str, number: int) -> str:
 class Identity:
     """Identifies a call by its call_id. Without one, a random id is used and the call cannot be repeated.
 
-    - `is_same`: decides whether an existing call with this id but different bytes is the same call.
-    - `changed_id`: the fallback id if it is not. If None, CallConflictError is raised instead.
-    - `earlier`: ids that earlier releases may have used for this call. The first that exists is used.
-    - `doubt_about`: called if `is_same` returns False. An error that it returns is raised, unless the existing call had
-      no effect.
+    If the log already has a call with this id but different bytes, the first matching case applies:
+
+    1. `is_same` accepts that call: the request is a repeat of it.
+    2. There is no `changed_id`: CallConflictError is raised.
+    3. `doubt_about` returns an error, and that call may have an effect: the error is raised.
+    4. The request is a different call, and falls back on `changed_id`.
+
+    `earlier` lists the ids that older releases may have given this call. The first that exists replaces `call_id`.
     """
 
     is_key = False
@@ -70,7 +83,7 @@ class Identity:
         self._is_same = is_same
         self._check_ambiguity = doubt_about
         self._fallback_id = changed_id
-        self._earlier_ids = [earlier_id for earlier_id in earlier if earlier_id != call_id]
+        self._former_ids = [former_id for former_id in earlier if former_id != call_id]
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
@@ -82,17 +95,17 @@ class Identity:
 
     async def choose(self, calls: CallLog) -> None:
         """Set `first_id` to the call_id that is tried next."""
-        while self._earlier_ids:
-            earlier_id = self._earlier_ids.pop(0)
-            if await calls.fetch_state(earlier_id) is not None:
-                self.first_id = earlier_id
-                self._earlier_ids = []
+        while self._former_ids:
+            former_id = self._former_ids.pop(0)
+            if await calls.fetch_state(former_id) is not None:
+                self.first_id = former_id
+                self._former_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
         """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the existing call at `first_id` is this call. If not, call `choose` again."""
+        """Return whether the call at `first_id` is this call. If not, move on to the fallback id for the next pass."""
         if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
         call = await calls.fetch_tool_call(self.first_id, state.incarnation)
@@ -160,13 +173,13 @@ class Key(Identity):
         return (self._run_id or partial(build_run_id, self.first_id))(number)
 
     async def choose(self, calls: CallLog) -> None:
-        """Switch to the first earlier id that has a run with a possible effect, if any."""
-        earlier_ids = self._earlier_ids
-        self._earlier_ids = []
-        if not earlier_ids:
+        """Switch to the first `earlier` or `legacy` id that may have an effect, which a new id would duplicate."""
+        former_ids = self._former_ids
+        self._former_ids = []
+        if not former_ids:
             return
-        effects = await asyncio.gather(*(_has_run_with_effect(calls, call_id) for call_id in earlier_ids))
-        for call_id, has_effect in zip(earlier_ids, effects, strict=True):
+        effects = await asyncio.gather(*(_has_run_with_effect(calls, call_id) for call_id in former_ids))
+        for call_id, has_effect in zip(former_ids, effects, strict=True):
             if has_effect and (call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id)):
                 self.first_id = call_id
                 return
@@ -200,14 +213,21 @@ async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
 
 
 async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
-    """Raise a key's stored run number to at least `number`, and return the resulting value."""
+    """Raise a key's stored run number to at least `number`, and return the resulting value.
+
+    Calls expire from the log. Once an undone run 0 has expired, its id looks unused, so a request would overlook run 1
+    and send run 0's idempotency key to the backend again. The number is therefore kept in a ledger, an append-only list
+    in the log with its own retention. A processor held at an older rules version has no ledgers: their methods then
+    return None, and nothing is stored.
+    """
     ledger = call_log.ledger(ledgers.key_runs(first_id))
     while (head := await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)) is not None:
         newest = await ledger.read_newest_record(head)
         if newest is not None and newest.entry.number >= number:
             return newest.entry.number
         response = await ledger.append(NewestRun(number), expect=head.count, keep_ms=KEY_RETENTION_MS)
-        if response is None or response.accepted:  # None: no ledger support. Not accepted: another writer was first
+        # The append is a compare-and-set. If another writer was first, read its number.
+        if response is None or response.accepted:
             break
     return number
 
@@ -216,13 +236,18 @@ async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> i
 
 
 class StepSlots:
-    """Assigns numbered slots to the calls in one attempt of a step. `slot_id` maps a slot to its call_id.
+    """What one attempt of a step knows about the step's numbered ids (slots). Its `StepIdentity` objects share this.
 
-    A call takes the first unmatched slot that holds an identical call from an earlier attempt, or else the first free
-    slot. So a retry finds its calls even if it makes them in a different order. Calls choose under a lock, which leaves
-    no gaps at which a later attempt would stop searching.
+    A retry may make its calls in another order, so they are matched by content. Suppose that the first attempt put
+    `book_flight` in slot 0 and `book_hotel` in slot 1. The retry starts out knowing nothing:
 
-    With `merges_duplicates`, identical calls within one attempt share a slot.
+    1. `book_hotel` tries slot 0 and finds the flight, which goes into `unmatched_calls`. Then slot 1 matches.
+    2. `book_flight` finds itself in `unmatched_calls`, and takes slot 0.
+    3. `book_car` tries slot 2, which is empty, so it runs as a new call.
+
+    An empty slot ends the search, so there must be no gaps. That is why calls choose one at a time, under `lock`.
+
+    `slot_id` maps a slot to its call_id. With `merges_duplicates`, identical calls within one attempt share a slot.
     """
 
     def __init__(self, slot_id: Callable[[int], str], name: str, *, merges_duplicates: bool) -> None:
@@ -232,12 +257,13 @@ class StepSlots:
         self.lock = asyncio.Lock()
         self.used: set[int] = set()
         self.first_free = 0
+        """The lowest slot that is not known to be used. The log may still have a call there."""
         self.slot_by_fingerprint: dict[Hashable, int] = {}
         """The slots assigned in this attempt."""
         self.unmatched_calls: dict[int, ToolCall] = {}
         """By slot, the calls from earlier attempts that this attempt has read but not requested."""
         self.keyed_call_count = 0
-        """Bounds the size of a gap: version 0.2.0 skipped one slot per keyed call."""
+        """Incremented by whoever builds a `Key` in this step. This and `has_no_gaps` serve `_legacy_scan_past_gap`."""
         self.has_no_gaps = False
 
     def mark_used(self, slot: int) -> None:
@@ -256,24 +282,25 @@ class StepIdentity(Identity):
         self._slots = slots
         self._fingerprint = fingerprint
         self._slot = 0
-        self._is_matched = False
+        self._is_known_match = False
         self.step = slots.name
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
         return self._slots.lock
 
     async def choose(self, calls: CallLog) -> None:
+        """Choose a slot known to hold this call, or else `first_free`, which `is_ours` checks if it proves taken."""
         slots = self._slots
-        if slots.keyed_call_count and not slots.has_no_gaps:
-            await self._scan_legacy_gaps(calls)
+        await self._legacy_scan_past_gap(calls)
         while (slot := self._find_matching_slot()) is None:
             error = await self._find_ambiguity_error(calls, list(slots.unmatched_calls.values()))
             if error is None:
                 break
-            # A later slot may hold an exact match, so fail only after reading all used slots.
+            # An unmatched call may be this one, so trying an empty slot could run the tool twice. Only read the next
+            # slot: an exact match there removes the doubt.
             if await self._load_slot(calls, slots.first_free) is None:
                 raise error
-        self._is_matched = slot is not None
+        self._is_known_match = slot is not None
         self._slot = slots.first_free if slot is None else slot
         self.first_id = slots.slot_id(self._slot)
 
@@ -292,16 +319,6 @@ class StepIdentity(Identity):
         self._slots.mark_used(slot)
         return call
 
-    async def _scan_legacy_gaps(self, call_log: CallLog) -> None:
-        """Load the next used slot beyond any gap left by version 0.2.0, whose calls have no conversation label."""
-        slots = self._slots
-        first_slot = max(slots.used, default=-1) + 1
-        for slot in range(first_slot, first_slot + slots.keyed_call_count + 1):
-            if (call := await self._load_slot(call_log, slot)) is not None:
-                slots.has_no_gaps = CONVERSATION_LABEL in call.labels
-                return
-        slots.has_no_gaps = True
-
     def opened(self, tool: str, *, is_new: bool) -> None:
         slots = self._slots
         slots.mark_used(self._slot)
@@ -313,7 +330,7 @@ class StepIdentity(Identity):
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
-        if not self._is_matched and not isinstance(state, Cancelled):
+        if not self._is_known_match and not isinstance(state, Cancelled):
             call = await calls.fetch_tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):
                 self._slots.unmatched_calls[self._slot] = call
@@ -324,3 +341,18 @@ class StepIdentity(Identity):
     @property
     def next_in_step(self) -> str:
         return self._slots.slot_id(self._slot + 1)
+
+    async def _legacy_scan_past_gap(self, call_log: CallLog) -> None:
+        """Load the next used slot beyond a gap, in case version 0.2.0 made the step's earlier attempt.
+
+        That version skipped one slot per keyed call. Its calls are recognized by their lack of a conversation label.
+        """
+        slots = self._slots
+        if not slots.keyed_call_count or slots.has_no_gaps:
+            return
+        first_slot = max(slots.used, default=-1) + 1
+        for slot in range(first_slot, first_slot + slots.keyed_call_count + 1):
+            if (call := await self._load_slot(call_log, slot)) is not None:
+                slots.has_no_gaps = CONVERSATION_LABEL in call.labels
+                return
+        slots.has_no_gaps = True

@@ -1,15 +1,23 @@
 """The consumer loop shared by the gateway, which runs tools, and the compensator, which runs their undos.
 
-A *dispatch* is a command inside a decision: run this tool, or undo this call. It stays *open* until a later decision
-ends it, for example by fencing its epoch. Three tasks run concurrently: one reads decisions, one starts a handler for
-each open dispatch, and one saves the read positions to the subclass's *journal*, which survives restarts.
+Both read the processor's output, a log of *decisions*. Some decisions carry a *dispatch*, a command such as "run
+`book`" or "undo this call". They cannot simply be executed in order: a gateway that was down for a minute reads "run
+`book`", but further on the log says that the call timed out and was undone. Running it now would book a seat after
+the undo. So a dispatch starts only while it is *open*, that is, no later decision has ended it.
 
-Correctness depends on this ordering:
+`run` starts three tasks:
 
-1. After startup or a read failure, the reader catches up before any dispatch starts.
-2. Once a dispatch has a concurrency slot, it is checked again, so that a fenced call never starts. Unless the dispatch
-   is recent, the reader may be lagging, so the check first waits for it to reach the end of the log.
-3. The journal records that a reported outcome was decided before the saved position moves past that decision.
+1. `_read_loop` applies each decision to `_dispatches`, the set of open dispatches.
+2. `_schedule_loop` starts nothing until the reader has caught up, after startup or a read failure. It then moves each
+   new dispatch along:
+
+       `_enqueue_new`        into `_queue`, to wait out its start delay, such as a retry backoff
+       `_collect_due`        into `_due`, to wait for a concurrency slot
+       `_pop_due`, `_start`  into `_running`, unless it has ended meanwhile
+       `_handle_if_open`     to the subclass's `_handle_dispatch`, after a last check
+
+3. `_save_loop` saves the read positions in the subclass's *journal*, its durable record of work. A position never
+   passes an open dispatch, so a restart finds that dispatch again.
 """
 
 import asyncio
@@ -50,7 +58,6 @@ GRACE_MS = 30_000
 SAVE_INTERVAL_S = 1.0
 _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
-"""A dispatch younger than this proves that the reader is not lagging."""
 
 
 class DispatchLoop(ABC):
@@ -77,37 +84,46 @@ class DispatchLoop(ABC):
         self.name = name
         self._connection = connection
         self._outage = get_outage_tracker(connection)
+
+        # Reading and saving.
         self._dispatches = OpenDispatches(wanted)
+        self._caught_up = False
+        self.has_skipped = False
+        """Whether the reader skipped old decisions, by resuming from a journal or a snapshot."""
+        self._changed = asyncio.Event()
+        """Wakes `_wait_until` after each batch or failure."""
+        self._positions_changed = asyncio.Event()
+        self._last_save_succeeded = True
+
+        # Scheduling.
         self._queue: list[QueuedDispatch] = []
-        """A heap of dispatches, ordered by earliest start time."""
-        self._due = DueDispatches(concurrency, concurrency_per_tool)  # ready, but waiting for a slot
+        """A heap ordered by earliest start time, and then by `_enqueue_count`."""
         self._enqueue_count = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._due = DueDispatches(concurrency, concurrency_per_tool)
         self._deferred_by_call: dict[str, QueuedDispatch] = {}
         """call_id -> dispatch that waits for the call's running handler to finish."""
+        self._wake_scheduler = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+
+        # Handling.
+        self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)
         self._running: dict[asyncio.Task[None], str] = {}  # handler task -> call_id
         self._background_tasks: set[asyncio.Task[None]] = set()
         """Tasks exempt from `concurrency`, such as resends."""
-        self._wake = asyncio.Event()
-        """Set when a dispatch may be ready to start."""
-        self._positions_changed = asyncio.Event()
+
+        # Shutdown and failure.
         self._stopping = asyncio.Event()
-        self._changed = asyncio.Event()
-        """Wakes `_wait_until` after each batch or failure."""
+        self._grace_ms = GRACE_MS
         self._allowed_call_ids: frozenset[str] | None = None
         """During shutdown, the only calls that may still start. None allows all."""
-        self._caught_up = False
-        self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)  # implements `until_current`
-        self.has_skipped = False
-        """Whether the reader skipped old decisions, by resuming from a journal or a snapshot."""
-        self._grace_ms = GRACE_MS
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
+
+        # With `async with`, one task executes `run` while the caller's task executes the block.
         self._run_task: asyncio.Task[None] | None = None
-        self._block_task: asyncio.Task[Any] | None = None  # runs the `async with` block
+        self._block_task: asyncio.Task[Any] | None = None
         self._is_exiting = False
         self._has_cancelled_block = False
-        self._last_save_succeeded = True
 
     # ---- for subclasses ---------------------------------------------------------------------------------------------
 
@@ -125,7 +141,11 @@ class DispatchLoop(ABC):
 
     @abstractmethod
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Save the offsets to resume from after a restart."""
+        """Save the offsets to resume from after a restart.
+
+        Earlier decisions will not be read again. So first save whatever a restart must know of them, such as that a
+        reported result has been decided and need not be resent.
+        """
 
     @abstractmethod
     def _on_decision(self, committed: CommittedDecision) -> None:
@@ -280,15 +300,16 @@ class DispatchLoop(ABC):
     async def _read_loop(self, positions: dict[int, int]) -> None:
         """Read decisions forever. `positions` is updated in place, so reading resumes there after an error."""
         delays_s = retry_delays_s()
-        is_first = True
+        is_starting = True
         while True:
             try:
-                if is_first and self.skips_finished_calls and not self._needs_finished_calls():
+                if is_starting and self.skips_finished_calls and not self._needs_finished_calls():
+                    # Jump to near the end of the log, fetching only the decisions about unfinished calls.
                     batch = await as_log_reader(self._connection).open_work(positions, self._tool_prefix())
                     await self._apply_batch(batch)
                     positions |= batch.next_offsets
-                self.has_skipped |= is_first and any(positions.values())
-                is_first = False
+                self.has_skipped |= is_starting and any(positions.values())
+                is_starting = False
                 self._barrier.advance(Batch([], positions, caught_up=False))  # report the starting positions
                 async for batch in self._read_batches(positions):
                     await self._apply_batch(batch)
@@ -327,7 +348,10 @@ class DispatchLoop(ABC):
         return bool(new_positions)
 
     async def _apply_batch(self, batch: Batch) -> None:
-        """Apply a batch. While catching up, yield to other tasks between chunks: no dispatch can start then."""
+        """Apply a batch without letting a dispatch start halfway, since the rest of the batch may end it.
+
+        While catching up, the scheduler starts nothing, so it is safe to yield to other tasks between chunks.
+        """
         if self._caught_up:
             self._apply_decisions(batch.decisions)
         else:
@@ -343,7 +367,7 @@ class DispatchLoop(ABC):
         self._dispatches.advance(batch.next_offsets)
         self._barrier.advance(batch)
         if self._dispatches.has_new or self._queue or batch.caught_up != self._caught_up:
-            self._wake.set()
+            self._wake_scheduler.set()
         self._caught_up = batch.caught_up
         if batch.next_offsets:
             self._positions_changed.set()
@@ -367,8 +391,8 @@ class DispatchLoop(ABC):
             await self._sleep_until_woken()
 
     async def _sleep_until_woken(self) -> None:
-        await self._wake.wait()
-        self._wake.clear()
+        await self._wake_scheduler.wait()
+        self._wake_scheduler.clear()
 
     def _enqueue_new(self) -> None:
         """Queue newly opened dispatches, and compact the queues once most of their entries are stale."""
@@ -380,7 +404,8 @@ class DispatchLoop(ABC):
             self._due.keep_only(self._is_open)
 
     def _is_open(self, queued: QueuedDispatch) -> bool:
-        return self._dispatches.get(queued.call_id, queued.token) is not None  # the token names the call's epoch
+        # A call can be dispatched several times. The token tells its dispatches apart.
+        return self._dispatches.get(queued.call_id, queued.token) is not None
 
     def _enqueue(self, dispatch: OpenDispatch) -> None:
         self._enqueue_count += 1
@@ -409,12 +434,13 @@ class DispatchLoop(ABC):
         return None
 
     def _start_draining(self, call_ids: frozenset[str] | None) -> None:
-        """Clear the delays of queued dispatches, and from now on start only `call_ids` (None allows all)."""
+        """For a subclass's `_drain`: clear all start delays, and from now on start only `call_ids` (None allows
+        all)."""
         self._allowed_call_ids = call_ids
         self._enqueue_new()
         self._queue = [queued._replace(not_before_s=0.0) for queued in self._queue]
         heapify(self._queue)
-        self._wake.set()
+        self._wake_scheduler.set()
 
     def _requeue_tool(self, tool: str) -> None:
         """Requeue the open dispatches of a tool whose function has just been registered."""
@@ -424,12 +450,12 @@ class DispatchLoop(ABC):
         for open_dispatch in self._dispatches:
             if open_dispatch.tool == tool and open_dispatch.call_id not in waiting:
                 self._enqueue(open_dispatch)
-        self._wake.set()
+        self._wake_scheduler.set()
 
     def _wake_at(self, when_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(when_s, self._wake.set)
+        self._timer = asyncio.get_running_loop().call_at(when_s, self._wake_scheduler.set)
 
     def _start(self, open_dispatch: OpenDispatch) -> None:
         task = self._spawn_supervised(self._handle_if_open(open_dispatch))
@@ -438,8 +464,13 @@ class DispatchLoop(ABC):
         task.add_done_callback(partial(self._free_slot, open_dispatch.tool))
 
     async def _handle_if_open(self, open_dispatch: OpenDispatch) -> None:
+        """Handle a dispatch, unless a decision that the reader has yet to see has ended it.
+
+        `_pop_due` found it open, but the reader may have fallen behind since it caught up. Ruling that out costs a
+        request for the log's end offsets, which is skipped if the dispatch is so recent that the lag must be small.
+        """
         if abs(self._connection.now_ms() - open_dispatch.decided_at_ms) > _RECENT_DISPATCH_MS:
-            await retry(self.until_current)  # a decision that is still unread may have fenced the dispatch
+            await retry(self.until_current)
             if self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not open_dispatch:
                 return
         await self._handle_dispatch(open_dispatch)
@@ -451,7 +482,7 @@ class DispatchLoop(ABC):
         if queued is not None:
             heappush(self._queue, queued)
         if self._queue or self._due:
-            self._wake.set()
+            self._wake_scheduler.set()
 
     async def _load_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch:
         """Return the full dispatch, refetching it from the log if its arguments and evidence are not cached."""

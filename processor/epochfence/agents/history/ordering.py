@@ -1,15 +1,19 @@
 """Put a chat history, and the messages that epochfence added to it, in the order to send to the model.
 
-Frameworks store additions at the end, but providers require each tool result directly after its call. After a crash
-during a booking:
+Suppose that an agent crashes during a booking, and the user writes again. epochfence supplies the missing tool result,
+and the framework stores it at the end. But model providers require each result directly after its call:
 
     stored:   user, assistant(call), user, tool result
     arranged: user, assistant(call), tool result, bridge, user
 
-The *bridge* is a filler assistant message, since some providers reject a user message right after a tool result. A
-*restored* call was lost from the history and added back from the log. A *notice* is text added for the model. The
-*tail* is everything after the model's last message. See `rules` for the full list of requirements. A tool result has
-the kind ANSWER, and `answers` is its tool_call_id.
+The *bridge* is a filler assistant message, since some providers reject a user message right after a tool result.
+
+Before each model request, the framework's adapter calls `arrange_messages`:
+
+1. `_split_into_segments` cuts the history before each model reply, and files each result with the reply that called it.
+2. Each segment is laid out as: reply, tool results, bridge, user messages and other inputs.
+3. `_attach_notices` adds epochfence's texts for the model, such as "book(seat=12) was undone".
+4. `_insert_restored_calls` places the calls that the history had lost entirely and that were restored from the log.
 """
 
 from collections import defaultdict
@@ -30,13 +34,11 @@ class _Segment(Generic[Item]):
     inputs: list[Message[Item]] = field(default_factory=list)
     notices: list[Message[Item]] = field(default_factory=list)
     restored: list[Message[Item]] = field(default_factory=list)
+    """Restored calls and their results, in stored order. The next two fields count from the start of this list."""
+    prompted_count: int = 0
+    """How many were restored for a prompt that has already been added. See `add`."""
     stale_count: int = 0
-    """How many `restored` messages were added for a failed request that a newer user message has replaced.
-
-    In `user A, restored call, user B`, the model never replied to A, so the call now belongs to an earlier turn.
-    """
-    next_stale_count: int = 0
-    """The value that `stale_count` takes if another user message follows."""
+    """How many were restored for a prompt that a newer user message has replaced."""
     delimiters: dict[MessageKind, Message[Item]] = field(default_factory=dict)
     unanswered: list[AskedCall] = field(default_factory=list)
     has_moved_result: bool = False
@@ -46,27 +48,40 @@ class _Segment(Generic[Item]):
     def has_user_after_result(self) -> bool:
         return bool(self.results) and any(message.kind is MessageKind.USER for message in self.inputs)
 
+    @property
+    def has_prompt(self) -> bool:
+        """Whether the model has something to reply to. A bridge after results means that a user message is to come."""
+        has_user = any(message.kind is MessageKind.USER for message in self.inputs)
+        return has_user or (bool(self.results) and self.bridge is None)
+
     def add(self, message: Message[Item]) -> None:
-        """Add any message other than a model reply or a tool result."""
+        """File a message by its kind, and track which restored calls have become stale.
+
+        Calls are restored just before the model is asked to reply to a prompt: a user message or tool results. If that
+        request fails and the user writes again, they belong to an earlier turn. A following user message alone does not
+        prove this, because a streaming run may store the calls ahead of their own prompt:
+
+            user A, restored            current
+            restored, user A            current: A is their prompt
+            user A, restored, user B    stale
+            restored, user A, user B    stale
+        """
         match message.kind:
-            case MessageKind.RESTORED | MessageKind.EARLIER:  # restored from this turn, or from an earlier one
+            case MessageKind.RESTORED | MessageKind.EARLIER:
                 self.restored.append(message)
-                # A streaming run may store restored calls before the user message they were added for. That message
-                # must not make them stale, so count them only if their request is already in the segment.
-                has_user = any(added.kind is MessageKind.USER for added in self.inputs)
-                if has_user or (self.results and self.bridge is None):
-                    self.next_stale_count = len(self.restored)
-            case MessageKind.OPENING | MessageKind.CLOSING:  # the texts that enclose the EARLIER calls
+                if self.has_prompt:
+                    self.prompted_count = len(self.restored)
+            case MessageKind.OPENING | MessageKind.CLOSING:
                 self.delimiters[message.kind] = message
-                self.next_stale_count = len(self.restored)
+                self.prompted_count = len(self.restored)
             case MessageKind.BRIDGE:
                 self.bridge = message
             case MessageKind.NOTE:
                 self.notices.append(message)
             case MessageKind.USER:
                 self.inputs.append(message)
-                self.stale_count = self.next_stale_count
-                self.next_stale_count = len(self.restored)
+                self.stale_count = self.prompted_count
+                self.prompted_count = len(self.restored)
             case _:
                 self.inputs.append(message)
 
@@ -89,6 +104,7 @@ def arrange_messages(
     request: list[Message[Item]] = []
     for segment in _split_into_segments(messages):
         body = list(segment.results)
+        # If no result moved and no bridge is stored, the model may have read the segment as it is. Leave it unchanged.
         if segment.has_user_after_result and (segment.bridge is not None or segment.has_moved_result):
             body.append(segment.bridge or bridge)
         body += segment.inputs
@@ -100,7 +116,13 @@ def arrange_messages(
 def _insert_restored_calls(
     body: list[Message[Item]], segment: _Segment[Item], make_text_item: TextItemFactory[Item] | None
 ) -> list[Message[Item]]:
-    """Place restored calls around the last user message. If it was trimmed away, drop the earlier calls."""
+    """Place restored calls around the last user message:
+
+        ..., OPENING, calls of earlier turns, CLOSING, last user message, ..., calls of this turn
+
+    After that message, an earlier turn's call (kind EARLIER, or stale) would look like the response to it. So it goes
+    in front, between two fixed texts that explain it, or is dropped if the user message was trimmed away.
+    """
     if make_text_item is None:
         return [*body, *segment.restored]
     fresh = segment.restored[segment.stale_count :]
@@ -122,11 +144,13 @@ def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[AskedCall]:
 
 
 def needs_bridge(messages: Iterable[Message[Item]]) -> bool:
+    """Return whether the adapter should store a bridge before the next model request."""
     last_segment = _split_into_segments(messages)[-1]
     return last_segment.has_user_after_result and last_segment.bridge is None
 
 
 def get_tail(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
+    """Return the messages after the model's last one."""
     reply_indexes = [index for index, message in enumerate(messages) if message.kind is MessageKind.MODEL]
     return messages[reply_indexes[-1] + 1 :] if reply_indexes else messages
 
@@ -148,16 +172,18 @@ def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Ite
             segments.append(_Segment())
         is_in_reply = message.kind is MessageKind.MODEL and message.is_part  # the reply may span several messages
         segment = segments[-1]
+        answered_call_id = message.answers
         match message.kind:
             case MessageKind.MODEL:
                 segment.reply.append(message)
                 segment.unanswered += message.calls
                 for call in message.calls:
                     segments_by_pending_id[call.tool_call_id].append(segment)
-            case MessageKind.ANSWER if segments_by_pending_id[message.answers]:
+            case MessageKind.ANSWER if segments_by_pending_id[answered_call_id]:
                 # Models reuse ids, so a result belongs to the latest call that is still pending.
-                _attach_result(segments_by_pending_id[message.answers].pop(), message, segment)
+                _attach_result(segments_by_pending_id[answered_call_id].pop(), message, segment)
             case MessageKind.ANSWER if not segment.inputs:
+                # No call awaits this tool result, so it keeps its place: among the results, or else among the inputs.
                 segment.results.append(message)
             case _:
                 segment.add(message)

@@ -1,11 +1,17 @@
-"""Performs the I/O for rollback planning.
+"""Finds out from the log which calls a rollback has to undo.
 
-`build_plan` is pure and lists what it still needs: calls to read, ledgers to close and holds to release. `PlanLoader`
-does those and plans again until nothing is pending. A preview runs the same loop but simulates the writes in memory.
+That cannot be read in one go. To roll back `book_trip`, one must read that call, then its list of nested calls, then
+the `book_flight` listed there, which may have nested calls too. The rules are in `plan.build_plan`, which does no I/O.
+So whoever executes or previews a rollback calls `PlanLoader.load_steps`, which loops:
 
-Example: to roll back `book_trip`, the loader reads that call, closes its ledger of nested calls (an append-only list in
-the log, named by the parent's *lineage*), and reads the `book_flight` listed there. If that call is shared through a
-key, it releases the trip's *hold* (reference) on it. If it has expired, a *pointer* locates its outcome in the log.
+1. `build_plan` plans as far as `inputs` allow, and lists the reads and writes that it still needs.
+2. `_perform_io` does those and adds their results to `inputs`.
+
+The writes keep the plan valid. For example, the trip's list is closed, so that no nested call can start after it was
+read. Such append-only lists in the log are called *ledgers*. A preview only simulates the writes.
+
+The log expires a finished call after `retention_ms`, possibly before a slow rollback reaches it. The record with its
+result can still be read by position, so `PlanRetention` keeps these positions, called *pointers*.
 """
 
 from collections.abc import Sequence
@@ -29,7 +35,7 @@ from epochfence.protocol.events import ToolCall
 class PlanLoader:
     """Loads the plan for one rollback request. After a ClusterError, call `load_steps` again to resume.
 
-    `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
+    `scope` selects the calls. `local_call_ids` is only for `_legacy_list_nested_calls`.
     """
 
     def __init__(
@@ -42,6 +48,11 @@ class PlanLoader:
         self.scope = scope
         self.inputs = plan.PlanInputs()
         self.retention = PlanRetention(call_log, scope)
+
+    @property
+    def _plan_id(self) -> str:
+        """Identifies the plan across restarts: the id of the rollback, or of the parent's ledger. May be empty."""
+        return self.scope.group
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
@@ -60,21 +71,32 @@ class PlanLoader:
         if pending.needs_last_released:
             await self._read_last_released()
         if pending.override_call_id is not None:
+            # A call that is rolled back by its id is undone even if others still share it.
             await self._update_holds(pending.override_call_id, holding.override_holds)
 
+    # ---- calls -------------------------------------------------------------------------------------------------------
+
     async def _load_call(self, listed: CallListing) -> None:
-        """Add a call to the inputs. If it was suspended to ask for user input, also find the run that resumed it."""
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
-            run: LoadedCall | MissingCall = loaded
-            while isinstance(run, LoadedCall) and run.is_suspended and KEY_LABEL in run.call.labels:
-                run = await self._read_next_run(run)
-            if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE_LABEL in run.call.labels:
-                self.inputs.resumed_by[run.lineage] = run
-        elif self.scope.group:  # the id of the rollback, or the lineage of the parent being undone
-            # An earlier execution of this plan may have undone this call and released its holds, so reread that list.
+            await self._load_resuming_run(loaded)
+        elif self._plan_id:
+            # This plan may have undone the call before a crash. Make `build_plan` ask for `_read_last_released`.
             self.inputs.last_released = None
         self.inputs.calls[listed.call_id] = loaded
+
+    async def _load_resuming_run(self, loaded: LoadedCall) -> None:
+        """If this call was suspended and resumed, or itself resumes another, record the run that took over.
+
+        A tool that asks for user input is suspended, and later continues as a new run with its own call_id. That run
+        inherits the ledger of nested calls, whose id is the `lineage`. The plan must know this, or it would undo those
+        calls with the suspended run although the new one relies on them.
+        """
+        run: LoadedCall | MissingCall = loaded
+        while isinstance(run, LoadedCall) and run.is_suspended and KEY_LABEL in run.call.labels:
+            run = await self._read_next_run(run)
+        if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE_LABEL in run.call.labels:
+            self.inputs.resumed_by[run.lineage] = run
 
     async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:
         """Read the next run with the same key, which may belong to another conversation."""
@@ -84,14 +106,23 @@ class PlanLoader:
         return await self.read_call(CallListing(build_run_id(first_id, run_number)))
 
     async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
-        """Read a call's current state. If its ToolCall may still be in flight, cancel it so that it cannot start."""
+        """Read a call, or return why it will not be undone.
+
+        - NO_EFFECT: the log shows that nothing is left to undo. A suspended run is loaded all the same,
+          because its nested calls may have effects.
+        - EXPIRED: the log no longer has enough information to undo it safely.
+        """
         state = await self.retention.fetch_state(listed.call_id)
-        if state is None and self._call_log.is_within_retention(listed.at_ms):  # too recent to have expired
+        if state is None and self._call_log.is_within_retention(listed.at_ms):
+            # The call was listed too recently to have expired, so the event that opens it has not arrived yet. Cancel
+            # it, or it could start after the rollback. If it wins that race, `cancel` returns its state.
             if self._is_preview:
                 return MissingCall.NO_EFFECT
             state = require_known(await self._call_log.planner.cancel(listed.call_id))
-        if state is None or isinstance(state, MissingCall):
-            return state or MissingCall.EXPIRED
+        if state is None:
+            return MissingCall.EXPIRED
+        if isinstance(state, MissingCall):
+            return state
         if isinstance(state, Cancelled) or (has_no_effect(state) and not _is_suspended(state)):
             return MissingCall.NO_EFFECT
         try:
@@ -104,25 +135,36 @@ class PlanLoader:
         return loaded
 
     async def _may_have_expired_history(self, success: LoadedCall) -> bool:
-        """Whether an old successful call may have had an undo or holds that have since expired.
+        """Return whether the log may have lost the evidence that a successful call must not be undone.
 
-        If the call has a pointer, the marker for its undo outlives that pointer, so only the holds can be lost.
+        Without that evidence, the call could be undone twice, or while others still share it.
+
+        | record | is kept at least |
+        |---|---|
+        | the call | `retention_ms` |
+        | its undo | as long as the call, because it is younger |
+        | the ledger of those who share it | `retention_ms` + OPEN_CALL_KEEP_MS |
+        | a pointer to it | while a plan renews it, so possibly longer than all of the above |
+        | a marker that it was undone | as long as any pointer |
         """
         at_ms = success.call.occurred_at_ms
         if self._call_log.is_within_retention(at_ms):
             return False
         if success.call.call_id not in self.retention.pointers:
-            # An undo is younger than its call, so it cannot have expired while the call is still retained.
+            # A partition expires calls only when it processes an event, so the first read may have returned a call that
+            # was overdue. `fetch_with_undo` reads it again if it finds no undo.
             current_state, _ = await self._call_log.fetch_with_undo(success.state)
             return current_state is None
-        are_holds_kept = self._call_log.is_within_retention(at_ms + OPEN_CALL_KEEP_MS)
-        if not success.is_keyed or are_holds_kept:
-            return False
-        head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
-        if head is None:  # this log has no ledgers
-            return False
-        # A missing ledger is ambiguous: either there never were any holds, or they have expired.
-        return head.incarnation is None
+        # With a pointer, `retention.fetch_state` has checked the marker. That leaves those who share the call.
+        return await self._may_have_expired_holds(success)
+
+    def _add_pointer(self, call_id: str, pointer: int) -> None:
+        """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
+        if call_id not in self.retention.pointers and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
+            self.retention.add_pointer(call_id, pointer)
+            self.inputs.calls.pop(call_id, None)
+
+    # ---- nested calls ------------------------------------------------------------------------------------------------
 
     async def _read_is_closed(self, lineage: str) -> None:
         self.inputs.is_closed[lineage] = await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
@@ -131,34 +173,32 @@ class PlanLoader:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
         ledger = self._call_log.ledger(ledgers.nested_calls(lineage))
         head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
-        listed_by_id: dict[str, CallListing] = {}
-        if head is None and lineage == self.scope.group:  # this log has no ledgers
-            for number, call_id in enumerate(self._local_call_ids, 1):
-                listed_by_id[call_id] = CallListing(call_id, entry_number=number)
+        listed_by_id = self._legacy_list_nested_calls(lineage) if head is None else {}
         for record in await ledger.read_records(head):
             nested = record.entry
-            is_owned = partial(_has_parent, nested.parent_id)
-            listed = CallListing(nested.call_id, nested.tool, record.at_ms, is_owned, record.number)
+            was_opened_by_parent = partial(_has_parent, nested.parent_id)
+            listed = CallListing(nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number)
             listed_by_id.setdefault(nested.call_id, listed)
             if nested.result_seq is not None:
                 self._add_pointer(nested.call_id, nested.result_seq)
         self.inputs.nested_calls[lineage] = list(listed_by_id.values())
         self.inputs.is_closed[lineage] = True
 
-    def _add_pointer(self, call_id: str, pointer: int) -> None:
-        """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
-        if call_id not in self.retention.pointers and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
-            self.retention.add_pointer(call_id, pointer)
-            self.inputs.calls.pop(call_id, None)
+    # ---- shared calls ------------------------------------------------------------------------------------------------
+    # If two trips call `buy_visa` with the same business key, they share one call. Each has a *hold* on it, as in
+    # reference counting. Rolling back a trip releases its hold, and whoever releases the last one undoes the call.
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, group=self.scope.group) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, group=self._plan_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
     async def _read_last_released(self) -> None:
-        """Load the calls whose last hold this plan has released, including in earlier executions."""
-        ledger = self._call_log.ledger(holds.last_released_ledger(self.scope.group))
+        """Load the calls whose last hold this plan has released, including before a crash.
+
+        The plan must still undo them. But if the trip is already undone, nothing else leads the plan to its visa.
+        """
+        ledger = self._call_log.ledger(holds.last_released_ledger(self._plan_id))
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
@@ -173,6 +213,27 @@ class PlanLoader:
             assert isinstance(loaded, LoadedCall), "only a known call has holds"
             self._holds_ledgers[call_id] = HoldsLedger(self._call_log, loaded, is_preview=self._is_preview)
         self.inputs.holds[call_id] = await self._holds_ledgers[call_id].update(*updates)
+
+    async def _may_have_expired_holds(self, success: LoadedCall) -> bool:
+        are_holds_kept = self._call_log.is_within_retention(success.call.occurred_at_ms + OPEN_CALL_KEEP_MS)
+        if not success.is_keyed or are_holds_kept:
+            return False
+        head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
+        if head is None:  # a log without ledgers (see below) never had holds
+            return False
+        # A missing ledger is ambiguous: either there never were any holds, or they have expired.
+        ledger_exists = head.incarnation is not None
+        return not ledger_exists
+
+    # ---- logs without ledgers ----------------------------------------------------------------------------------------
+    # During an upgrade, the processor may be held at an older rules version. Ledger requests then return None.
+
+    def _legacy_list_nested_calls(self, lineage: str) -> dict[str, CallListing]:
+        """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
+        if lineage != self._plan_id:
+            return {}
+        numbered_ids = enumerate(self._local_call_ids, 1)
+        return {call_id: CallListing(call_id, entry_number=number) for number, call_id in numbered_ids}
 
 
 def _is_suspended(state: CallState) -> bool:

@@ -1,7 +1,18 @@
-"""The epoch table (the current state of each call) of a file log.
+"""Stores the current state of each call when the log is a SQLite file instead of Kafka.
 
-Unlike a Kafka topic, the SQLite file can be queried by key. So startup loads only the open calls, and closed ones are
-read on demand. Ledgers (named lists in the log) are stored like closed calls, but are not counted.
+A partition's table has one row per call, and a checkpoint row that says how far the processor has got. Finished
+(*closed*) calls stay until they expire, and can be far more numerous than open ones. So startup loads only the open
+calls into memory, and a closed one is read when needed, for example when a late result arrives for it.
+
+In each transaction, the processor calls:
+
+1. `get_record` for each call that it needs and does not have in memory;
+2. `list_closed_before` to find the calls to expire, each of which it also reads with `get_record`;
+3. `stage` to write the changes;
+4. `commit` or `abort`, according to the outcome of the SQLite transaction.
+
+The table also has a row for each *ledger*, a named list that clients keep in the log. These rows are read and expired
+like closed calls, but `closed_count` excludes them.
 """
 
 import math
@@ -28,9 +39,9 @@ class FileTable:
         oldest_ms = log.read_nth_close_time(partition, 0)
         self._oldest_ms = math.inf if oldest_ms is None else oldest_ms
         """A lower bound on all closing times, which lets most transactions skip the expiry query."""
-        self._closed_delta = 0
-        self._loaded_ids: set[str] = set()
-        """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
+        self._closed_count_change = 0
+        self._read_closed_ids: set[str] = set()
+        """The closed calls that `get_record` has returned in this transaction."""
 
     def read_checkpoint(self) -> Checkpoint | None:
         rows = self._log.query_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
@@ -43,14 +54,15 @@ class FileTable:
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist."""
-        for _, value, _ in self._log.query_table(self._partition, "is_late"):  # a boolean column
+        is_lingering_column = "is_late"
+        for _, value, _ in self._log.query_table(self._partition, is_lingering_column):
             yield self._decoder.decode_record(value)
 
     def clear(self) -> None:
         """Delete all rows of the partition, including its checkpoint."""
         self._write([], [key for key, _, _ in self._log.query_table(self._partition, "true")])
         self.closed_count = 0
-        self.abort()
+        self._reset_transaction()
 
     def fill(self, rows: Iterable[KeyValueRow]) -> None:
         """Replace the table with these rows. The last row for a key wins, and a value of None deletes it."""
@@ -69,7 +81,7 @@ class FileTable:
         if not rows:
             return None
         if not is_ledger_key(call_id):
-            self._loaded_ids.add(call_id)
+            self._read_closed_ids.add(call_id)
         return self._decoder.decode_record(rows[0][1])
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
@@ -83,11 +95,14 @@ class FileTable:
         `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
         """
         _tombstone, *values, checkpoint = (value or b"" for _, value in rows)
-        written = list(map(_to_table_row, table_changes.changed.values(), values))
+        changed_values = values[: len(table_changes.changed)]
+        written = list(map(_to_table_row, table_changes.changed.values(), changed_values))
         expired_keys = [call_id.encode() for call_id in table_changes.expired]
         self._write([*written, TableRow(CHECKPOINT_KEY, checkpoint)], expired_keys)
-        self._closed_delta += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
-        self._closed_delta -= len(self._loaded_ids & {*table_changes.changed, *table_changes.expired})
+        # Add the closed calls just written, and subtract those just overwritten or deleted. The processor reads a
+        # stored call before it changes or expires it, so all of the latter are in `_read_closed_ids`.
+        self._closed_count_change += sum(row.closed_at_ms is not None and not is_ledger_row(row.key) for row in written)
+        self._closed_count_change -= len(self._read_closed_ids & {*table_changes.changed, *table_changes.expired})
 
     def _write(self, rows: list[TableRow], deleted_keys: list[bytes]) -> None:
         self._oldest_ms = min([self._oldest_ms, *(row.closed_at_ms for row in rows if row.closed_at_ms is not None)])
@@ -95,13 +110,16 @@ class FileTable:
 
     def commit(self) -> None:
         """Update the count of closed calls. The log's own commit has written the rows."""
-        self.closed_count += self._closed_delta
-        self.abort()  # only resets the counts
+        self.closed_count += self._closed_count_change
+        self._reset_transaction()
 
     def abort(self) -> None:
         """Reset the per-transaction counts. SQLite rolls back the rows itself."""
-        self._closed_delta = 0
-        self._loaded_ids = set()
+        self._reset_transaction()
+
+    def _reset_transaction(self) -> None:
+        self._closed_count_change = 0
+        self._read_closed_ids = set()
 
 
 def parse_table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
@@ -125,8 +143,11 @@ def parse_input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
 
 def _to_table_row(record: CallRecord, value: bytes) -> TableRow:
     is_closed = record.closed_at_ms is not None
-    # To save space, a closed call's row can refer to the arguments in its ToolCall, at offset `incarnation`.
-    can_reference_event = is_closed and record.incarnation is not None and record.arguments
-    opening_event = (record.incarnation or 0, record.arguments or b"") if can_reference_event else None
+    # A record repeats the arguments of the event that opened the call. Given that event's offset, the file can store a
+    # reference to them instead of a second copy.
+    opening_offset = record.incarnation
+    arguments_source = None
+    if is_closed and opening_offset is not None and record.arguments:
+        arguments_source = (opening_offset, record.arguments)
     is_lingering = is_closed and has_lingering_effect(record)
-    return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_lingering, opening_event)
+    return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_lingering, arguments_source)

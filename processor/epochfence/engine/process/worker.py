@@ -1,21 +1,24 @@
-"""The consume-decide-produce loop of one *slot*, a fixed member name in the processors' consumer group.
+"""The processor's exactly-once loop on Kafka: consume events, decide each one, and produce the decisions.
 
-A worker has a consumer, a transactional producer, and one task (engine/task.py) per partition. Each iteration:
-1. *Fetch* records and end-of-partition events into each task's merge, which orders the four input topics.
-2. *Decide* the next records (task_scheduler.py). The first write opens a transaction, which a quota may delay.
-3. *Commit* if that is due (committer.py).
-4. Update the metrics and run the watchdog (task_observers.py).
+A worker has one consumer and one transactional producer. Its *slot* is its static member name in the consumer group. As
+in Kafka Streams, each partition has a *task*, which holds the state of its calls and backs it up to a changelog topic,
+the *table*. The worker must keep that state in step with what Kafka has committed. If a task accepts a tool's result
+and the transaction then aborts, the task must forget the result and read it again.
 
-After an abort, all tasks roll back and rewind to their last commit, even those without decisions, whose fetched records
-may have been dropped. Part of the aborted transaction may be visible (docs/protocol.md, "The seal"), so the partitions
-that it wrote to are *unverified* until they are checked against the log.
+`run` joins the group and repeats `_run_once`:
 
-librdkafka runs the rebalance callbacks during a fetch. On revoke the worker commits, and on loss it aborts; both
-suspend the tasks. On assignment it reuses or restores them (assignment.py). Exceptions cannot propagate through
-librdkafka, so they are stored and raised after the fetch.
+1. `_fetch` polls records into the tasks.
+2. `_decide_and_commit` lets the tasks decide them, and commits when that is due.
+3. If the transaction aborts, `_roll_back` returns to the last commit. The next pass runs `_verify_after_abort` before
+   it decides anything.
 
-A *gained* partition is assigned but not restored yet. A *halted* one had a fault, and decides nothing until the next
-rebalance. A *table* is a partition's call states in the `epoch-table` topic. "Fenced" has Kafka's meaning here.
+A rebalance happens inside the poll of step 1:
+
+1. `_on_revoke` commits, or `_on_lost` aborts. Both set the tasks aside with `_suspend_tasks`.
+2. `_on_assign` reuses those that are still up to date. If there are none, it restores all partitions from the log.
+3. `_finish_rebalance` runs when the poll has returned.
+4. If tasks were reused, the other partitions are still without one. `_run_loop` restores these *gained* partitions with
+   `_restore_gained`, which keeps the reused tasks running meanwhile.
 """
 
 import time
@@ -85,6 +88,7 @@ class Worker:
     """Runs one slot until `should_stop` returns True. Raises Stopped if that happens while it waits for the topics."""
 
     _callback_error: BaseException | None = None
+    """An error saved for later, because it must not propagate through librdkafka or a restore."""
     _restore_slice_end_s = 0.0
     _just_assigned = False
     """Whether the current poll delivered an assignment. Its partitions stay paused until the poll returns."""
@@ -112,6 +116,7 @@ class Worker:
         self._topics = topics
         self._offsets_config = options.group_offsets_config(settings, bootstrap, stable=True)
 
+        # Consuming.
         consumer_config = options.processor_consumer_config(settings, bootstrap, slot)
         consumer_config["throttle_cb"] = partial(_on_consumer_throttle, metrics)
         self._consumer = options.open_client(Consumer, consumer_config)
@@ -119,6 +124,7 @@ class Worker:
         self._fetcher = Fetcher(self._consumer, topics.input_topics, read_config, consumer_config["group.id"])
         self._leader_ends = LeaderEndPoller(options.admin_config(settings, bootstrap), topics.input_topics)
 
+        # Deciding and committing.
         self._hang_guard = HangGuard(metrics.health.find_liveness_problem)
         self._transactions = transactions = self._open_transactions(settings, bootstrap, admin)
         self._partitions = OwnedPartitions()
@@ -131,6 +137,7 @@ class Worker:
             self._fetcher, self._leader_ends, transactions, sink, halted, metrics, settings.max_timeout_wait_ms / 1000
         )
 
+        # Restoring tasks.
         self._schema_lookup = TopicSchemaLookup(settings, bootstrap, admin)
         self._store = SlotStore(settings, slot, self._schema_lookup)
         self._snapshot_restores = BackgroundRestores(
@@ -164,7 +171,13 @@ class Worker:
         return transactions
 
     def run(self) -> None:
-        """Run until stopped, then commit and leave the group. Raises EpochfenceError if the process must exit."""
+        """Run until stopped, then commit and leave the group. Raises EpochfenceError if the process must exit.
+
+        Kafka fences a worker if a second process takes its slot, but also after a long pause. Only the latter allows a
+        restart (ClusterError), since two processes would keep fencing each other. So FencedError is raised only if the
+        group lists another member for the slot (`_diagnose_fatal_error`) and that member stays alive. It could
+        otherwise stem from a delayed join request of this very worker.
+        """
         try:
             self._run_and_close()
         except FencedError:
@@ -187,6 +200,7 @@ class Worker:
             self._run_loop()
             self._leave_group()
         except (KafkaException, FencedError) as error:
+            # If `_close` hangs, the guard ends the process and reports this error.
             self._hang_guard.failure = self._diagnose_fatal_error(error)
             raise self._hang_guard.failure from None
         except EpochfenceError as error:
@@ -215,7 +229,7 @@ class Worker:
                     self._restore_gained(gained[0])
                 else:
                     self._run_once()
-                self._check_all_halted()
+                self._report_status_or_exit()
 
     def _close(self) -> None:
         """Abort any open transaction, which would block readers until its timeout, and close everything.
@@ -258,9 +272,15 @@ class Worker:
                 self._send_offsets_and_decide_more()
             committer.commit()
         elif not committer.has_uncommitted and committer.table_scheduler.is_idle_flush_due(time.monotonic()):
+            # Most commits put off writing the tables. Catch up while there is nothing to decide.
             committer.commit(all_tables=True)
 
     def _send_offsets_and_decide_more(self) -> None:
+        """Send the commit's offsets first, and let the events that arrive during that request join the transaction.
+
+        They would otherwise wait for the next commit. A partition may join only if it has an offset in the transaction,
+        because a pending offset is what makes its next owner wait for the outcome. So some idle ones send one too.
+        """
         tasks = self._scheduler.rotate(self._get_healthy_tasks())
         busy = [task for task in tasks if task.has_uncommitted]
         idle = [task for task in tasks if not task.has_uncommitted][:_MAX_IDLE_PARTITIONS]
@@ -270,6 +290,7 @@ class Worker:
             self._decide([task for task in busy + idle if task.blocked_by is None])  # not awaiting a schema lookup
 
     def _get_quota_delay_s(self) -> float:
+        """Return how long the next transaction must wait to stay within the broker's quota."""
         return self._transactions.pacer.next_start_s - time.monotonic()
 
     def _get_poll_timeout_s(self) -> float:
@@ -277,8 +298,8 @@ class Worker:
             return 0.0
         if (delay_s := self._get_quota_delay_s()) > 0:
             return min(delay_s, _IDLE_POLL_S)
-        # The end-of-partition event comes a moment after an input's last record. Poll sooner, because the other inputs
-        # wait for it.
+        # A task merges four input topics, and holds records back while an empty one may still have an earlier record.
+        # The end-of-partition event that rules this out comes a moment after the last record, so poll again soon.
         if any(task.merge.has_available_records() for task in self._partitions.tasks.values()):
             return _WAITING_POLL_S
         return TABLE_IDLE_FLUSH_S if self._committer.table_scheduler.is_behind else _IDLE_POLL_S
@@ -286,7 +307,7 @@ class Worker:
     def _fetch(self, *, may_block: bool = True) -> int:
         timeout_s = self._get_poll_timeout_s()
         try:
-            fetched = self._fetcher.fetch(self._partitions.tasks, timeout_s, self._check_rebalance, may_block)
+            fetched = self._fetcher.fetch(self._partitions.tasks, timeout_s, self._finish_rebalance, may_block)
         except PartitionFaultError as fault:
             self._halted.halt(fault.partition, str(fault))  # raises TransactionAbortedError: the batch is refetched
         if fetched:
@@ -300,6 +321,7 @@ class Worker:
         return decided
 
     def _get_healthy_tasks(self) -> list[PartitionTask]:
+        """Omit the halted partitions: those that had a fault, and decide nothing until the next rebalance."""
         return [task for partition, task in self._partitions.tasks.items() if partition not in self._halted.reasons]
 
     def _has_backlog(self) -> bool:
@@ -309,6 +331,7 @@ class Worker:
     # ---- aborts and halts --------------------------------------------------------------------------------------------
 
     def _roll_back(self, reason: str) -> None:
+        """Return all tasks to their last commit. Even one that decided nothing may have lost fetched records."""
         self._committer.on_abort()
         self._metrics.on_abort(reason)
         aborts = self._committer.consecutive_aborts
@@ -322,11 +345,18 @@ class Worker:
         self._rewind(self._partitions.tasks.values())
 
     def _verify_after_abort(self) -> None:
+        """Check that the partitions that an aborted transaction wrote to still end with their last commit.
+
+        In the transaction protocol that librdkafka uses, a delayed commit request can end the producer's next
+        transaction. So records may be visible despite the abort (docs/protocol.md, "The seal"). The rolled-back task
+        would then disagree with the log, and the restorer builds a new one.
+        """
         for partition in sorted(self._partitions.unverified):
             task = self._restorer.verify_after_abort(self._partitions.tasks[partition])
-            if task is self._partitions.tasks[partition]:
+            is_unchanged = task is self._partitions.tasks[partition]
+            if is_unchanged:
                 self._partitions.mark_running(task)
-            else:  # part of the aborted transaction is visible, so the partition was restored
+            else:
                 self._install_task(task)
             self._metrics.health.on_restored(partition)
 
@@ -349,7 +379,7 @@ class Worker:
         for partition in self._halted.reasons:
             self._fetcher.stop_partition(partition)
 
-    def _check_all_halted(self) -> None:
+    def _report_status_or_exit(self) -> None:
         """Report the status to the supervisor or, as the sole worker, raise LogError if all partitions are halted.
 
         One of several workers keeps running, because its partitions would only move to another worker and halt there.
@@ -368,8 +398,11 @@ class Worker:
 
     # ---- rebalances -----------------------------------------------------------------------------------------------
 
-    def _check_rebalance(self) -> bool:
-        """Raise any error from a rebalance callback. Return True after an assignment: the fetched records are stale."""
+    def _finish_rebalance(self) -> bool:
+        """Raise any error from a rebalance callback, and resume the partitions that `_on_assign` paused.
+
+        The fetcher calls this after polling. Return True if there was an assignment, which makes its records stale.
+        """
         self._raise_callback_error()
         if failed := self._partitions.failed_rewinds:
             # The partition was not lost after all, but it could not be rewound, so it must not be decided further.
@@ -403,7 +436,11 @@ class Worker:
         self._announce_if_ready()
 
     def _serve_during_restore(self) -> bool:
-        """Run a time slice that ends with no open transaction or rebalance. Return False if the restore must stop."""
+        """Run the main loop for one time slice. Return False if the restore must stop.
+
+        A restore can take minutes, so the restorer calls this between its reads. It uses the same producer, and needs
+        to know that it still owns its partition. So a slice ends only when no transaction or rebalance is under way.
+        """
         if time.monotonic() < self._restore_slice_end_s:
             return True
         until_s = time.monotonic() + _TIME_SLICE_S
@@ -439,7 +476,7 @@ class Worker:
             self._observers.set_tasks(tasks, reused)
             self._committer.schedule_table_flushes(tasks[partition] for partition in reused)
             self._just_assigned = True
-        except Exception as error:  # noqa: BLE001 - re-raised by `_check_rebalance`
+        except Exception as error:  # noqa: BLE001 - re-raised by `_finish_rebalance`
             self._callback_error = error
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
@@ -452,7 +489,7 @@ class Worker:
         self._transactions.set_deadline(self._release_timeout_s)  # the whole group waits for this worker
         try:
             end_transaction()
-        except Exception as error:  # noqa: BLE001 - re-raised by `_check_rebalance`
+        except Exception as error:  # noqa: BLE001 - re-raised by `_finish_rebalance`
             self._callback_error = error
         self._transactions.set_deadline(None)
         log.info("the partitions were given up", how=cause, partitions=sorted(self._partitions.tasks))
@@ -480,6 +517,7 @@ class Worker:
             self._suspend_tasks()
 
     def _suspend_tasks(self) -> None:
+        """Roll back the healthy tasks and keep them for the next assignment. After a callback error, keep none."""
         self._partitions.suspend(reusable=self._get_healthy_tasks() if self._callback_error is None else [])
 
     def _join_group(self) -> None:

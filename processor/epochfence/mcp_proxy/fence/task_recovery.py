@@ -1,8 +1,13 @@
-"""Serves `tasks/get` for MCP tasks that were started through a previous daemon or with a previous token.
+"""Answers a client's poll for an MCP task that the proxy does not have in memory.
 
-A task is a long-running tool call that the client polls. Forwarding the poll is unsafe, because the server may report a
-success that has since been undone. So the ledger `task/<server>/<digest of taskId>` (an append-only list in the log)
-maps each task to its call, and the call's state determines the response.
+A task is a long-running tool call that the client polls with `tasks/get`. Suppose that `book_room` runs as a task, the
+proxy restarts, and the booking is aborted and undone. The server still reports the task as a success, so forwarding the
+poll would mislead the client. The proxy answers from its log instead:
+
+1. Before the client gets a task id, `record_task` stores which call the task belongs to, and whose it is. The entry
+   goes into a *ledger*, an append-only list in the log, named after the server and the task id.
+2. When a poll names an unknown task, after a restart or because the client's access token has changed, `recover_task`
+   finds that entry, checks that the client may see it, and reports the state of the call.
 """
 
 from collections.abc import Callable
@@ -35,7 +40,7 @@ _RECORD_TIMEOUT_S = 10.0
 
 
 async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
-    """Link a task to its call. If this returns False, withhold the task handle: a later daemon could not recover it."""
+    """Link a task to its call. If this returns False, withhold the task handle: it would be lost in a restart."""
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
     call_ref = CallRef(run.call_id, run.incarnation)
@@ -63,39 +68,61 @@ class RecoveredTask:
 async def recover_task(
     runtime: Calls, server: ServerConfig, session: Session, task_id: str, read_body: ReadBody
 ) -> RecoveredTask | None:
-    """Reconstruct a task, or return None if the server should respond. Raises ClusterError or ServerGoneError."""
+    """Reconstruct a task from its call, or return None if the poll should be forwarded to the server.
+
+    | the call | the client gets |
+    |---|---|
+    | is not recorded for this client | the server's response |
+    | is running | a running task |
+    | succeeded, and has no undo | the stored result if it is certainly this client's, else the server's response |
+    | failed, was aborted or rolled back, or has expired | a completed task with an error for the model |
+
+    Raises ClusterError or ServerGoneError.
+    """
     ledger = runtime.log.ledger(task_ledger(server.name, short_digest(task_id)))
     head = await ledger.fetch_head()
     records = [] if head is None else await ledger.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
-    stable_name = session.account.stable_name  # survives token rotation; `account = []` declares one shared account
-    # Candidates may belong to this client under a previous token. Those with its environment certainly are its own.
-    candidates = [record.entry for record in records if record.entry.stable_name == stable_name or server.account == []]
-    own_entries = [entry for entry in candidates if session.account.owns(entry.environment)]
-    server_state: RpcMessage = {}
-    if candidates and not own_entries:  # only the server knows whether this client may see the task
-        with suppress(SignInNeededError):
-            server_state = (await session.send_proxy_request("tasks/get", {"taskId": task_id})).result
-    if not own_entries and not server_state:
+    possibly_own = [record.entry for record in records if _may_belong_to_client(record.entry, session, server)]
+    if not possibly_own:
         return None
+    # `environment` is a digest of all settings that could select an account, including the access token.
+    certainly_own = [entry for entry in possibly_own if session.account.owns(entry.environment)]
+    server_task: RpcMessage = {}
+    if not certainly_own:
+        # This is the same user with a new token, or another user. Go on only if the server shows them the task.
+        with suppress(SignInNeededError):
+            server_task = (await session.send_proxy_request("tasks/get", {"taskId": task_id})).result
+        if not server_task:
+            return None
 
-    entry = (own_entries or candidates)[-1]
+    entry = (certainly_own or possibly_own)[-1]
     call_id, incarnation = entry.call
     task = {"taskId": task_id, **entry.task_state}
-    state, undo_state = await runtime.log.fetch_with_undo(await runtime.log.fetch_state(call_id))
-    # `Permit` means still running. A different incarnation means that the call expired and its id was reused.
-    if isinstance(state, Permit) and state.incarnation == incarnation:
-        running_state = server_state if server_state.get("status") in RUNNING_STATUSES else task | {"status": "working"}
-        return RecoveredTask(running_state, abort=lambda: runtime.give_up(call_id))
-    if getattr(state, "incarnation", None) != incarnation:
-        state = undo_state = None
-    if isinstance(state, Committed) and undo_state is None:
-        if not own_entries:  # the stored result may belong to another account
+    call_state, undo_state = await runtime.log.fetch_with_undo(await runtime.log.fetch_state(call_id))
+    # Once a call has expired, a new one may reuse its id. The incarnation tells the two apart.
+    has_expired = getattr(call_state, "incarnation", None) != incarnation
+    if has_expired:
+        call_state = undo_state = None
+
+    is_running = isinstance(call_state, Permit)
+    if is_running:
+        running_task = server_task if server_task.get("status") in RUNNING_STATUSES else task | {"status": "working"}
+        return RecoveredTask(running_task, abort=lambda: runtime.give_up(call_id))
+    if isinstance(call_state, Committed) and undo_state is None:
+        if not certainly_own:
+            # The stored result may be another user's. Forwarding is safe here, because the success still holds.
             return None
-        result = read_body(state.payload)
+        result = read_body(call_state.payload)
     else:
-        message = _describe_unsuccessful_call(strip_server_name(entry.tool), state, undo_state)
+        message = _describe_unsuccessful_call(strip_server_name(entry.tool), call_state, undo_state)
         result = model_messages.build_error_result(message)
     return RecoveredTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
+
+
+def _may_belong_to_client(entry: TaskEntry, session: Session, server: ServerConfig) -> bool:
+    """Compare accounts by `stable_name`, a digest that survives token rotation but that different users may share."""
+    all_clients_share_account = server.account == []
+    return entry.stable_name == session.account.stable_name or all_clients_share_account
 
 
 def _describe_unsuccessful_call(tool: str, state: CallState | None, undo_state: CallState | None) -> str:
@@ -109,5 +136,5 @@ def _describe_unsuccessful_call(tool: str, state: CallState | None, undo_state: 
     if isinstance(state, AbortedState) and (has_no_effect(state) or isinstance(state, Escalated)):
         advice_inputs = AdviceInputs(can_undo=True, is_restored=True)
         return model_messages.format_aborted(tool, state, advice_inputs, cause="it was given up")
-    # The undo may need the task's result, which an earlier daemon may have lost.
+    # The undo may need the task's result, which may have been lost in a restart.
     return f"{tool} was given up, and its effect is not undone yet. {ADVICE[Advice.DO_NOT_REPEAT]}"
