@@ -1,9 +1,15 @@
 """A temporary index of the state of every call in a range of the log, for reports, searches and the console.
 
-Running calls are held in memory. The others go into a temporary SQLite database, which spills to disk as it grows.
+"How many bookings were undone last week?" may involve more calls than fit in memory. So only running calls stay there,
+and the rest go into a temporary SQLite database, which spills to disk as it grows:
 
-A call is identified by its call_id and incarnation, since ids can be reused after they expire. A successful call and
-the separate *undo call* that rolls it back are counted as one call.
+1. The caller passes each decision to `CallIndex.add`, which applies it to the call's `CallView` (its state so far).
+2. Once a call is no longer in flight, it is buffered, and `_flush` writes the buffer in batches.
+3. The counting and filtering methods flush, and then query the SQL view `calls`.
+
+Two things complicate the counting. A call_id can be reused after it expires, so its uses are told apart by their
+*incarnation*, the offset of the event that opened the call. And a successful call is rolled back by a separate *undo
+call*, possibly in another partition. The two must count as one call, so `calls` joins them at query time.
 """
 
 import pickle
@@ -26,26 +32,44 @@ from epochfence.stories.states import State
 _BATCH_SIZE = 2_000
 _MAX_UNHASHED_ID_CHARS = 60
 """Up to this length, the id of a call's undo is simply UNDO_PREFIX + call_id, so it need not be stored."""
-# `unchecked` and `finished` back the `unanswered` and `finished` conditions of `OutcomeFilter`.
+_NEVER_OPENED = -1
+"""Stands in for the incarnation of a call that was cancelled before it opened."""
+
+# `unchecked` is `OutcomeFilter.unanswered`, `finished` is `OutcomeFilter.finished`, and `at_ms` is the call's start.
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
-# Tables: `done` has a compact row per plain success (most calls), `running` the calls in flight, `others` all remaining
-# calls with their pickled view, and `matches` the results of a text search.
-# Views: `undos` assigns each undo call to the last success with that id that started before it. `calls` merges the two,
-# like `CallView.with_undo`. An undo call gets its own row only if its success is outside the range.
-_SCHEMA = f"""
+
+# done:     ordinary successes, which are most calls. Their state is final, so a small row is enough.
+# others:   all other calls that are not in flight. The pickled CallView lets later decisions be applied.
+# running:  a copy of the calls in flight, refreshed before `calls` is queried.
+# matches:  the results of a text search.
+# `undo_id` is the id that the call's undo call would have. In `others`, only successes have one.
+_TABLES = f"""
 PRAGMA journal_mode = OFF;
 CREATE TABLE done (call_id, tool, at_ms, undo_id);
 CREATE TABLE others ({_COLUMNS}, is_undo, undo_id, view, PRIMARY KEY (call_id, incarnation));
 CREATE TABLE running (call_id, tool, at_ms);
-CREATE TABLE matches (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;
+CREATE TABLE matches (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;"""
+
+# Every call that an undo call could roll back.
+_SUCCESSES_VIEW = f"""
 CREATE VIEW successes (call_id, tool, state, reason, finished, at_ms, undo_id) AS
     SELECT call_id, tool, '{State.DONE}', '', 0, at_ms, ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
-    UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;
+    UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;"""
+
+# Each undo call, with the start time of the success that it rolls back. If the id was reused, that is the last success
+# before the undo. Brokers' clocks differ, so if there is none, take the first that seems to start shortly after it.
+_UNDOS_VIEW = f"""
 CREATE VIEW undos AS
     SELECT undo.call_id, undo.incarnation, undo.state, undo.reason,
         ifnull(max(CASE WHEN success.at_ms <= undo.at_ms THEN success.at_ms END), min(success.at_ms)) AS success_ms
     FROM successes AS success CROSS JOIN others AS undo
-    WHERE undo.call_id = success.undo_id AND success.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;
+    WHERE undo.call_id = success.undo_id AND success.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;"""
+
+# One row per call, as the union of:
+# 1. the successes, each in the state of its undo call, unless that is FAILED (it ended without doing anything);
+# 2. the running calls;
+# 3. the rest. An undo call gets a row of its own only if its success is not in the index.
+_CALLS_VIEW = f"""
 CREATE VIEW calls ({_COLUMNS}) AS
     SELECT success.call_id, 0, success.tool, ifnull(undo.state, success.state), ifnull(undo.reason, success.reason), 0,
         success.finished, success.at_ms
@@ -57,6 +81,7 @@ CREATE VIEW calls ({_COLUMNS}) AS
             SELECT call_id, incarnation FROM others WHERE is_undo EXCEPT SELECT call_id, incarnation FROM undos
         ));
 """
+_SCHEMA = _TABLES + _SUCCESSES_VIEW + _UNDOS_VIEW + _CALLS_VIEW
 
 
 class OutcomeFilter(NamedTuple):
@@ -117,17 +142,23 @@ class CallIndex:
             return
         if decision.committed_outcome is Outcome.SUCCESS:
             if decision.verdict is not Verdict.COMMIT:
+                return  # the call had already succeeded, and a duplicate or late event must not count it again
+            was_in_doubt = parse_finished_by(decision) is not None
+            if not was_in_doubt:
+                self._add_ordinary_success(decision)
                 return
-            # Fast path for a plain success.
-            if parse_finished_by(decision) is None:  # it was never in doubt
-                self._add_success(decision)
-                return
-        key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
-        if decision.incarnation is None and decision.call_seq == 1:  # cancelled before it opened
-            self._rekey_previous(key, -1 - decision.seq)
-        view = self._load_view(key, decision) or CallView(decision.call_id)
+        self._update_view(decision)
+
+    def _update_view(self, decision: Decision) -> None:
+        """Apply the decision to its call's view, and put the view in `_running` or in the write buffer."""
+        key = decision.call_id, _NEVER_OPENED if decision.incarnation is None else decision.incarnation
+        if decision.incarnation is None and _is_first_of_call(decision):
+            # An expired call with this id may never have opened either, and would be overwritten. Give it a negative
+            # incarnation that no other call has.
+            self._rekey_previous(key, _NEVER_OPENED - decision.seq)
+        view = self._pop_or_load_view(key, decision) or CallView(decision.call_id)
         view.take(decision)
-        if not view.has_state:
+        if not view.has_state:  # no decision in the range has changed its state yet
             return
         if view.status is Status.INFLIGHT:
             self._running[view.call_id] = view
@@ -136,13 +167,12 @@ class CallIndex:
         if len(self._pending_views) >= _BATCH_SIZE:
             self._flush()
 
-    def _rekey_previous(self, key: tuple[str, int], placeholder: int) -> None:
-        """Move an earlier call to a unique key. All calls cancelled before opening share the incarnation -1."""
+    def _rekey_previous(self, key: tuple[str, int], incarnation: int) -> None:
         if key in self._pending_views:
-            self._pending_views[key[0], placeholder] = self._pending_views.pop(key)
-        self._execute("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", placeholder, *key)
+            self._pending_views[key[0], incarnation] = self._pending_views.pop(key)
+        self._execute("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", incarnation, *key)
 
-    def _add_success(self, decision: Decision) -> None:
+    def _add_ordinary_success(self, decision: Decision) -> None:
         call_id = decision.call_id
         view = self._running.pop(call_id, None)
         started_ms = decision.input.timestamp_ms if view is None else view.began_ms
@@ -152,9 +182,9 @@ class CallIndex:
         if len(self._pending_successes) >= _BATCH_SIZE:
             self._flush()
 
-    def _load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
+    def _pop_or_load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
         """Return the existing view of the decision's call, if any, and remove it from `_running`."""
-        if decision.call_seq == 1:  # the call's first decision
+        if _is_first_of_call(decision):
             return None
         view = self._running.pop(decision.call_id, None) or self._pending_views.get(key)
         if view is not None:
@@ -211,7 +241,7 @@ class CallIndex:
         return buckets
 
     def count_by_reason(self) -> list[Group]:
-        """Group the calls that are neither running nor plain successes. Escalated calls come first."""
+        """Group the calls that are neither running nor ordinary successes. Escalated calls come first."""
         # With max(), SQLite takes the bare column call_id from the row that has the maximum.
         statement = (
             "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
@@ -258,6 +288,10 @@ class CallIndex:
         newest = self._flush_and_execute(f"SELECT call_id, at_ms {source} ORDER BY 2 DESC LIMIT :limit", **values)
         total = len(newest) if len(newest) < limit else self._execute(f"SELECT count(*) {source}", **values)[0][0]
         return newest, total
+
+
+def _is_first_of_call(decision: Decision) -> bool:
+    return decision.call_seq == 1
 
 
 def _to_columns(view: CallView) -> tuple[object, ...]:

@@ -1,20 +1,23 @@
 """The writes that must succeed before a tool starts, so that any replica can later find and undo the call.
 
-All go to ledgers (append-only lists in the log). The tool does not start if any is rejected. Entries are retained
-for at least `Tool.quiet_ms`, the time in which the tool's requests can still take effect.
+Suppose a tool changes a seat from 12 to 14, and its process dies. Another replica can roll the conversation back only
+if the log says that the call belongs to it, and that the seat was 12. Such facts go into *ledgers*, named append-only
+lists in the log. If a write is rejected, the tool does not start.
 
-1. Entries in the conversation and the parent call (`request.outer`), by which rollbacks find the call. They are sent
-   concurrently with the ToolCall, and reveal whether the agent run has been superseded.
-2. For a keyed call, a record that the key is used. For a finishing call (`in_doubt="finish"`) during an upgrade, a
-   barrier that stops older replicas from undoing it.
-3. Claims on the call's resources.
-4. The prior state from `request.before`, which the undo restores.
+`lifecycle.Call` creates one `Prerequisites` per request. It and the tool's runner call, in this order:
 
-A finishing call may turn out to duplicate an earlier call of its conversation. It is then *redirected*: it fails with a
-NoEffect that names the earlier call, and the caller gets that call's result.
+1. `check_for_duplicate` and `record_waiting`, only if the request has to wait for other calls.
+2. `send_entries`, which lists the call in the ledgers of its conversation and its parent call (`request.outer`). To
+   save a round trip, this runs concurrently with the ToolCall event that opens the call.
+3. `complete`, once the call is open. It awaits those entries, locks the data that the tool will change, and stores the
+   old value. Then the tool starts.
+4. `prepare_retry`, before each further attempt.
 
-A request that is repeated after an undo starts the call's next *run*, under a new call_id. `first_id` is that of run 0.
-An *exclusive run* is unrelated: it is a run of the agent, which a newer one can supersede.
+A call that was undone can be requested again. Each such *run* has its own call_id, and `identity.first_id` is that of
+run 0. When the request moves on to another run, `reset_for_run` is called and the steps repeat.
+
+Entries are retained for at least `Tool.quiet_ms`, the time in which the tool's requests can still take effect. A ledger
+operation returns None if the processor is still held at a rules version without ledgers, during an upgrade.
 """
 
 import asyncio
@@ -48,62 +51,72 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_
 
 
 class Prerequisites:
-    """The writes of one request. Call `reset_for_run` when the request moves to another run of its call."""
-
     def __init__(self, services: Services, request: Request, admission: EarlierCallWait) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
         self._tool = request.tool
-        self.admission = admission
+        self.admission = admission  # the request's wait for conflicting calls
+
+        # The current run, replaced by `reset_for_run`.
         self._identity = request.identity
         self._run_number = 0
-        self._replaced_call_id: str | None = None
+        self._undone_run_id: str | None = None
+
+        # What has been written.
         self._entries_task: asyncio.Task[bool] | None = None
+        """`_write_entries` for the current ToolCall, if it was started in the background."""
         self._has_sent_entries = False
+        """Whether `send_entries` was ever called, for any run."""
         self._entry_sent_s = 0.0
         self._wait_entry_number: int | None = None
-        """The position of the entry written by `record_waiting`."""
-        self.duplicate_id: str | None = None
-        """The first call_id of the earlier call to which this request is redirected."""
-        self.newest_run = 0
-        """For a keyed call, the newest run number in the log. No earlier run has an effect."""
-        self.error: BaseException | None = None
-        """The error that kept the tool from starting, if another run cannot help."""
 
-    def reset_for_run(self, identity: Identity, run_number: int, replaced_call_id: str | None) -> None:
-        """Reset the per-run state. `replaced_call_id` is the previous run, if it was aborted and undone."""
+        # What kept the tool from starting. `lifecycle.Call` reads these to choose its next step.
+        self.duplicate_id: str | None = None
+        """The `first_id` of an earlier call whose result this request gets instead (see `_find_duplicate`)."""
+        self.newest_run = 0
+        """The newest run number in the log, if the call has a deduplication key. No earlier run has an effect."""
+        self.error: BaseException | None = None
+        """The error that `complete` caught, to be raised to the caller."""
+
+    def reset_for_run(self, identity: Identity, run_number: int, undone_run_id: str | None) -> None:
+        """Reset the per-run state. `undone_run_id` is the previous run, if it was aborted and undone."""
         self._identity = identity
         self._run_number = run_number
-        self._replaced_call_id = replaced_call_id
+        self._undone_run_id = undone_run_id
         self._entries_task = None
         self.duplicate_id = None
 
-    # ---- while the request waits ------------------------------------------------------------------------------------
+    # ---- 1. while the request waits ----------------------------------------------------------------------------------
 
     async def record_waiting(self) -> None:
-        """Record the wait, once. A rollback cannot find an unopened call, so the request checks for one afterwards."""
+        """Mark in the conversation's ledger where this request started to wait, once.
+
+        A rollback cannot find a call that has not opened yet. So after the wait, `_register_in_conversation` checks
+        whether a rollback has started since this mark.
+        """
         if self._request.conversation is None or self._wait_entry_number is not None:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
         wait_entry = CallWaiting(self._tool.name, self._services.agent)
         head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
-        self._wait_entry_number = None if head is None else head.count  # None: the log does not support ledgers
-        await self._check_exclusive_run(head)
+        self._wait_entry_number = None if head is None else head.count
+        await self._raise_if_superseded(head)
 
     async def check_for_duplicate(self, call_id: str) -> None:
-        """Set `duplicate_id` before the call opens, so that a redirected request need not wait for resources."""
+        """Set `duplicate_id` early: a request that gets an earlier call's result starts no tool, so need not wait."""
         request_entry = self._build_request_entry(call_id)
         if self._request.conversation is not None and request_entry.request_digest is not None:
             head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
             await self._find_duplicate(request_entry, head)
 
-    # ---- conversation and parent entries -----------------------------------------------------------------------------
+    # ---- 2. conversation and parent entries --------------------------------------------------------------------------
 
     def send_entries(self, call_id: str) -> None:
-        """Start writing the entries in the background, for the request's first ToolCall only.
+        """Start writing the entries in the background, if this is the request's first ToolCall.
 
-        Later ToolCalls often hit another call's id, so their entries are written only when needed.
+        A request sends further ToolCalls when the id that it tried was taken, and the next id may be taken too. Their
+        entries are therefore left to `complete` or `prepare_retry`, when the tool is really about to start.
         """
         self._entries_task = None
         if not self._has_sent_entries:
@@ -111,32 +124,17 @@ class Prerequisites:
         self._has_sent_entries = True
 
     async def write_deferred_entries(self, call_id: str) -> None:
-        """Write the entries that had to wait for the check that no call has this key with other arguments."""
+        """Write and await the entries, if `send_entries` was skipped.
+
+        The caller skips it for a request that must fail if its deduplication key is in use with other arguments. Until
+        that is ruled out, the entries could list somebody else's call in this conversation.
+        """
         if not self._has_sent_entries:
             self.send_entries(call_id)
             await self._ensure_entries(call_id)
 
-    @property
-    def has_business_key(self) -> bool:
-        """Whether the call has a user-defined key. Transactions use keys too, but send nothing to a backend."""
-        return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
-
-    async def _record_key_use(self, run: Run) -> None:
-        if self.has_business_key and run.shares_uuid is None:  # None: not recorded yet
-            run.shares_uuid = await used_keys.record_start(self._call_log, run.ref)
-
-    async def prepare_retry(self, run: Run) -> bool:
-        """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
-        # A rollback first closes this ledger (`lineage` is its id), and cancels the call only after undoing later ones.
-        is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(run.lineage))).is_closed()
-        if is_in_rollback or not await self._ensure_entries(run.call_id):
-            return False
-        # The process that opened the call may have died before recording this.
-        await self._record_key_use(run)
-        return True
-
     async def _ensure_entries(self, call_id: str) -> bool:
-        """Write or await the entries of a request that joins a call. Return whether it may start the tool."""
+        """Await the entries, starting the write if necessary. Return whether the tool may start."""
         if self._entries_task is None:
             self._entries_task = self._services.spawn(self._write_entries(call_id))
         try:
@@ -144,21 +142,8 @@ class Prerequisites:
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
-        """Return the redirect that the request which opened this call must have got, or None if it may have started."""
-        conversation = self._request.conversation
-        is_own_first_run = self._identity is self._request.identity and not self._run_number
-        if conversation is None or not is_own_first_run:
-            return None
-        if await self._ensure_entries(call_id) or self.duplicate_id is None:
-            return None
-        entry = self._build_request_entry(call_id)
-        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.duplicate_id):
-            return None
-        return _build_redirect(self.duplicate_id)
-
     async def _write_entries(self, call_id: str) -> bool:
-        """Write step 1. Return False if the tool must not start: its key has a later run, or it is redirected."""
+        """List the call under its parent and conversation. Return False if it has a newer run or is a duplicate."""
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
             writes.append(self._register_with_parent(call_id, self._request.outer))
@@ -173,6 +158,7 @@ class Prerequisites:
         return self.newest_run <= self._run_number and self.duplicate_id is None
 
     async def _register_with_parent(self, call_id: str, parent: Run) -> None:
+        """Append to the parent's list of nested calls, whose id is `parent.lineage`."""
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
@@ -181,16 +167,15 @@ class Prerequisites:
             raise OuterCallEndedError
 
     async def _register_in_conversation(self, call_id: str, name: str) -> None:
-        """Append the call to its conversation's ledger.
+        """Append the call to its conversation's ledger, and check what happened there before it.
 
-        Raise OuterCallEndedError if this agent started a rollback while the call waited, or SupersededError if a newer
-        exclusive run has taken over.
+        Raise OuterCallEndedError if this agent started a rollback while the request waited.
         """
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
         self._entry_sent_s = asyncio.get_running_loop().time()
         head = await conversation.append(request_entry, keep_ms=self._tool.quiet_ms)
-        await self._check_exclusive_run(head)
+        await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):
                 if isinstance(record.entry, RollbackStarted) and record.entry.agent == self._services.agent:
@@ -198,12 +183,16 @@ class Prerequisites:
         if request_entry.request_digest is not None and self.duplicate_id is None:
             await self._find_duplicate(request_entry, head)
 
-    async def _check_exclusive_run(self, head: LedgerHead | None) -> None:
+    async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
+        """Raise SupersededError if the agent had the conversation to itself, and a newer turn or rollback took over.
+
+        `head` says how long the conversation's ledger is. With None, it is fetched.
+        """
         if self._request.exclusive_run is not None:
             await self._request.exclusive_run.check(head)
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
-        """Build the conversation entry. An unkeyed finishing call adds a target digest for duplicate detection."""
+        """Build the conversation entry. It has a `request_digest` only if `_find_duplicate` applies to the call."""
         request, identity = self._request, self._identity
         digest = None
         if self._tool.finishes and not identity.is_key:
@@ -220,12 +209,17 @@ class Prerequisites:
         )
 
     async def _find_duplicate(self, entry: CallRequested, head: LedgerHead | None) -> None:
-        """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation."""
+        """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation.
+
+        A tool with `in_doubt="finish"` (`Tool.finishes`) is completed after a timeout instead of undone. If the model
+        then asks again, and there is no deduplication key, the effect would happen twice. So the new call is
+        *redirected*: it fails with a NoEffect that names the earlier call, and the caller gets that call's result.
+        """
         conversation = self._request.conversation
         if conversation is None or head is None:
             return
         detector = self._services.duplicate_calls
-        duplicate_id = await detector.find_original(conversation, head, entry, self._tool, self._replaced_call_id)
+        duplicate_id = await detector.find_original(conversation, head, entry, self._tool, self._undone_run_id)
         # This runs concurrently with the ToolCall, so the request may have moved to another call id meanwhile.
         if entry.first_id == self._identity.first_id:
             self.duplicate_id = duplicate_id
@@ -234,16 +228,16 @@ class Prerequisites:
         """Load `newest_run` from the key's ledger: run 0 may have expired while a later run still exists."""
         self.newest_run = await fetch_newest_run(self._call_log, self._identity.first_id)
 
-    # ---- resource claims and prior state -----------------------------------------------------------------------------
+    # ---- 3. just before the tool starts ------------------------------------------------------------------------------
 
     async def complete(self, run: Run, free_resources: list[FreeResource]) -> bytes | None:
-        """Finish all writes for an open run, and return the prior state, if the request reads one.
+        """Finish all writes for an open run, and return the old value, if the request reads one (`request.before`).
 
-        Raise NoEffect if the tool must not start.
+        `free_resources` name the data to lock. Raise NoEffect if the tool must not start.
         """
         start_entry = None
         try:
-            start_entry = await self._write_start(run, free_resources)
+            start_entry = await self._write_all(run, free_resources)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
         if run.is_late:  # aborted, or past its deadline
@@ -256,15 +250,16 @@ class Prerequisites:
             raise _build_redirect(self.duplicate_id)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    async def _write_start(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
-        """Await the entries, claim the resources and store the prior state. Return None if any is rejected."""
+    async def _write_all(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
+        """Return the locks (`claims`) and the old value once they are stored, or None if the tool must not start."""
         if not await (self._entries_task or self._write_entries(run.call_id)):
             return None
         if asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
-            # Opening took so long that a newer exclusive run may have stopped waiting for this call.
-            await self._check_exclusive_run(head=None)  # fetches the current head
+            # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
+            # without this call, so check again.
+            await self._raise_if_superseded(head=None)
         await self._record_key_use(run)
-        if self._needs_legacy_barrier() and not await set_undo_barrier(self._call_log, run.ref):
+        if not await self._legacy_block_undo(run):
             return None
         if not free_resources:  # the call needs none
             await self._protect_from_late_undo(run)
@@ -278,26 +273,79 @@ class Prerequisites:
         response = await start_ledger.append(start_entry, keep_ms=max(ancestor.tool.quiet_ms for ancestor in run.chain))
         return start_entry if response is not None and response.accepted else None
 
-    def _needs_legacy_barrier(self) -> bool:
-        """Return whether older replicas may be running. If not, the barrier is deferred until the call is in doubt."""
-        if not self._tool.finishes:
-            return False
-        return self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms())
+    @property
+    def has_business_key(self) -> bool:
+        """Whether the user gave the call a deduplication key. Transactions have keys too, but call no backend."""
+        return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
+
+    async def _record_key_use(self, run: Run) -> None:
+        """Record that the key is used, and learn whether an expired call has used it before.
+
+        Both would send the same UUID to the backend, so undoing this call could remove the expired call's effect.
+        """
+        if self.has_business_key and run.shares_uuid is None:  # None: not recorded yet
+            run.shares_uuid = await used_keys.record_start(self._call_log, run.ref)
 
     async def _protect_from_late_undo(self, run: Run) -> None:
-        """Record this call under its target if an undone duplicate may still return a late result.
+        """Keep the undo of an earlier, equal call from removing this call's effect.
 
-        That result triggers another undo, possibly in a process that has not seen this call yet. The undo finds the
-        entry and escalates instead of removing this call's effect.
+        Suppose "book seat 12" timed out and was undone, and this call books it again. A late result of the first call
+        triggers another undo, possibly in a process that has not seen this call yet. So list this call under its
+        *target*, a digest of what the undo acts on. The undo finds the entry and escalates to an operator instead.
         """
         arguments = self._request.arguments
-        follows_undo = self.admission.follows_undo or self._replaced_call_id is not None
+        follows_undo = self.admission.follows_undo or self._undone_run_id is not None
         if not follows_undo and not self._services.open_calls.may_get_late_result(self._tool, arguments):
             return
         target = compute_target(self._tool, arguments)
         if target is not None:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))
             await target_ledger.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
+
+    # ---- 4. retries, and calls that another request opened -----------------------------------------------------------
+
+    async def prepare_retry(self, run: Run) -> bool:
+        """Make sure that the entries are written, and return whether another attempt may start."""
+        # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
+        # call's list of nested calls first.
+        is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(run.lineage))).is_closed()
+        if is_in_rollback or not await self._ensure_entries(run.call_id):
+            return False
+        # The process that opened the call may have died before recording this.
+        await self._record_key_use(run)
+        return True
+
+    async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
+        """Return the failure with which to close a duplicate call that another request opened, or None.
+
+        That request should have redirected its caller to the earlier call, but may have died first. Reporting "no
+        effect" for it is safe only if it cannot have started the tool, so it must have found the same duplicate.
+        """
+        conversation = self._request.conversation
+        was_redirected = self._identity is not self._request.identity  # it now has an earlier call's identity
+        if conversation is None or was_redirected or self._run_number > 0:
+            return None
+        may_start = await self._ensure_entries(call_id)
+        if may_start or self.duplicate_id is None:
+            return None
+        entry = self._build_request_entry(call_id)
+        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.duplicate_id):
+            return None
+        return _build_redirect(self.duplicate_id)
+
+    # ---- compatibility -----------------------------------------------------------------------------------------------
+
+    async def _legacy_block_undo(self, run: Run) -> bool:
+        """Keep 0.3.0 replicas from undoing a call with `in_doubt="finish"`, an option that they do not know.
+
+        Return False if an undo has already started. If no such replica seems to be running, the write is deferred until
+        the call is in doubt.
+        """
+        if not self._tool.finishes:
+            return True
+        if not self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms()):
+            return True
+        return await set_undo_barrier(self._call_log, run.ref)
 
 
 def _build_redirect(duplicate_id: str) -> NoEffect:

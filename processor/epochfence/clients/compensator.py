@@ -1,13 +1,20 @@
 """The compensator: runs the user's undo function for each aborted call, and reports the outcome to the log.
 
-The processor requests an undo with a COMPENSATE *dispatch* (a command inside a decision), and retries it under new
-epochs with the same idempotency key. Reporting OK means that no effect of the call remains. `DispatchLoop` reads and
-schedules the dispatches. A *journal*, the compensator's own durable store, makes it crash-safe:
+Suppose a seat reservation times out. The seat may be reserved anyway, so the processor's decision on the timeout
+carries a *dispatch*: a command to undo the call. If the undo fails or times out, the processor dispatches it again,
+with a higher *epoch* (a per-call counter) and the same idempotency key. Reporting OK means that no effect remains.
 
-1. A completed undo is journaled with its key and execution_id before OK is sent. A later dispatch of that key gets the
-   same OK, without running the function again.
-2. An undo that is not journaled runs again. The function must therefore look up the effect by the call's key first,
-   because an earlier attempt may have partly undone it.
+The base class, `DispatchLoop`, reads the decisions and schedules the dispatches. It calls this class as follows:
+
+1. At startup, `_open_journal` returns where to resume reading. The *journal* is the compensator's own durable store.
+2. `_on_decision` sees each decision that is read. `_recover` runs once, when the reader has caught up.
+3. For each dispatch, after `_start_delay_s`, `_handle_dispatch` runs the undo, journals a success, and then reports.
+4. `_save` stores the read positions periodically, and once more on exit.
+5. After `stop`: `_drain`, `_close` and `_log_remaining_work`.
+
+The order within step 3 makes a crash safe. If the success was journaled, the next dispatch gets the same OK without
+running the function. If it was not, the function runs again. It must therefore look up the effect by the call's key
+first, because an earlier attempt may have partly undone it.
 """
 
 import asyncio
@@ -40,7 +47,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.decisions import Dispatch
+from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
 from epochfence.stories.commands import format_command
@@ -57,7 +64,7 @@ JOURNAL_RETENTION_MS = 30 * 24 * 3600 * 1000
 _PRUNE_INTERVAL_MS = 3600 * 1000
 _ACCEPTED_VERDICTS = (Verdict.COMMIT, Verdict.SETTLE)
 _LOG_ERROR_FROM_ATTEMPT = 3
-"""A threshold rather than an exact match, because a late result can supersede an attempt."""
+"""A threshold, because that exact attempt may never run: a tool's late result can replace its dispatch."""
 _MAX_FAILING_KEYS = 10_000
 OWNER_HEAD_START_MS = 3_000
 """How long other compensators wait, so that the process that made a call can undo it first."""
@@ -184,6 +191,9 @@ class Compensator(DispatchLoop):
         if not 0 <= retry_first_ms <= retry_max_ms:
             raise UsageError("retry_first_ms must be 0 or more, and retry_max_ms must not be smaller")
         super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
+        # The base class keeps `_dispatches` (those still awaiting an outcome) and `_caught_up` current as it reads.
+
+        # Options.
         self._handlers = handlers
         self._registered: dict[str, CompensationFunction] = {}
         self._journal = journal
@@ -192,25 +202,27 @@ class Compensator(DispatchLoop):
         self._owns_call = is_ours
         self._policy = policy or RecoveryPolicy()
         self._grace_ms = grace_ms
+
+        # Alerts, and messages that are logged only once.
         self._alerts = AlertNotifier(
             connection, on_attention, self._should_alert_for, self._positions_changed.set, self._policy
         )
-        self._calls_to_drain: frozenset[str] | None = None
-        """The calls to undo before shutting down. None until shutdown starts."""
         self._warned_tools: set[str] = set()
         self._logged_failing_keys: BoundedDict[str, None] = BoundedDict(_MAX_FAILING_KEYS)
+
+        # Sent events that have a payload, by event_id, for `_resend_if_oversized`.
         self._undecided_events: dict[str, Compensation] = {}
-        """event_id -> sent event with a payload. Retained in case the processor rejects it as oversized."""
-        self._keys_with_payload: dict[str, str] = {}
-        """execution_id -> journal key whose payload can be erased once the processor accepts the OK."""
+
+        # Journal cleanup: see `_erase_payload_once_accepted`.
+        self._journal_key_by_execution: dict[str, str] = {}
         self._keys_to_erase: list[str] = []
         self._pruned_at_ms = 0
-        self._offsets_at_start: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> last offset that the connection wrote before this compensator started."""
-        self._decided_offsets: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> offset of the last event whose decision has been read."""
-        self._awaited_offsets: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> offset that `_decided_offsets` must reach before shutdown."""
+
+        # Shutdown: see `_drain`. For each (input topic, partition), the offset of the last event that was...
+        self._offsets_at_start: dict[tuple[str, int], int] = {}  # written over this connection before startup
+        self._awaited_offsets: dict[tuple[str, int], int] = {}  # written over it between startup and shutdown
+        self._decided_offsets: dict[tuple[str, int], int] = {}  # decided, as far as the reader has seen
+        self._calls_to_drain: frozenset[str] | None = None
 
     def register(self, tool: str, function: CompensationFunction) -> None:
         """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
@@ -294,7 +306,11 @@ class Compensator(DispatchLoop):
         await self._done_writer.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Save the read positions, but never past an undelivered alert. Erase accepted payloads, and prune."""
+        """Save the read positions, and clean up the journal.
+
+        A restart finds unfinished work, such as an undelivered alert, by rereading its decision. The saved positions
+        must therefore stay before that decision.
+        """
         now_ms = self._connection.now_ms()
         positions = self._policy.hold_back_positions(positions)
         positions = self._alerts.hold_back_positions(positions)
@@ -312,8 +328,8 @@ class Compensator(DispatchLoop):
     async def _drain(self) -> None:
         """Undo the calls aborted so far, before shutting down.
 
-        1. Wait for the decisions on all events written over this connection. A planner that has just closed may have
-           sent a late result, whose decision dispatches an undo.
+        1. Wait for the decisions on all events written over this connection. Another client that shares it may have
+           just sent a tool's late result, whose decision dispatches an undo.
         2. Start the pending undos immediately, and retry until they are done. Ignore newer calls, or a steady load
            would prevent shutdown.
         """
@@ -327,8 +343,10 @@ class Compensator(DispatchLoop):
         }
         await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
         self._calls_to_drain = frozenset(open_dispatch.call_id for open_dispatch in self._dispatches)
-        # A pending undo may depend on a newer one. In that case None lets all undos start.
-        self._start_draining(None if self._policy.has_dependent_undos else self._calls_to_drain)
+        if self._policy.has_dependent_undos:
+            self._start_draining(None)  # let newer undos start too, because a pending one may be waiting for them
+        else:
+            self._start_draining(self._calls_to_drain)
         self._policy.on_stopping()
         await self._wait_until(lambda: not self._count_pending_undos())
         await self._alerts.flush()
@@ -393,8 +411,13 @@ class Compensator(DispatchLoop):
             await self._compensate(function, open_dispatch, dispatch)
 
     def _erase_payload_once_accepted(self, done: Done) -> None:
+        """Arrange to erase the undo's return value from the journal, since it may contain personal data.
+
+        It is needed for resending the OK until the log has accepted that. `_queue_erasure_if_accepted` then moves its
+        key to `_keys_to_erase`, and the next `_save` erases it.
+        """
         if done.payload:
-            self._keys_with_payload[done.execution_id] = done.key
+            self._journal_key_by_execution[done.execution_id] = done.key
 
     def _record_done(self, timestamped_entries: Sequence[tuple[Done, int]]) -> list[Done]:
         """Journal a batch of (entry, time in ms) at its last time. Return the stored entries: first write wins."""
@@ -425,7 +448,7 @@ class Compensator(DispatchLoop):
         try:
             outcome, payload, reason = await _run_undo(function, run, should_record_messages(self._connection))
         except NoAnswer:
-            # Shutdown may no longer need to wait for this call.
+            # Wake `_drain`, which may no longer need to wait for this call.
             self._changed.set()
             return
         if outcome is Outcome.OK:
@@ -435,8 +458,7 @@ class Compensator(DispatchLoop):
             execution_id = stored.execution_id
             payload = stored.payload
             self._erase_payload_once_accepted(stored)
-        # `reason` is a reason code, optionally followed by a newline and details.
-        elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO)):
+        elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not _is_undo_refused_or_missing(reason):
             self._log_repeated_failure(run, dispatch.idempotency_key, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
 
@@ -483,6 +505,8 @@ class Compensator(DispatchLoop):
         self._undecided_events.pop(event.event_id, None)
         await self._send(replace(event, event_id=new_id(), payload=None))
 
+    # ---- reading decisions -------------------------------------------------------------------------------------------
+
     def _on_batch_applied(self, batch: Batch) -> None:
         super()._on_batch_applied(batch)
         if batch.caught_up:
@@ -490,19 +514,29 @@ class Compensator(DispatchLoop):
             self._policy.on_caught_up()
 
     def _on_decision(self, committed: CommittedDecision) -> None:
-        """Track decided offsets. Queue an accepted payload for erasure, and resend an oversized event without it."""
         self._alerts.apply(committed)
         self._policy.apply(committed)
+        self._advance_decided_offsets(committed)
+        self._queue_erasure_if_accepted(committed.decision)
+        self._resend_if_oversized(committed.decision)
+
+    def _advance_decided_offsets(self, committed: CommittedDecision) -> None:
         decision = committed.decision
         self._decided_offsets[decision.input.topic, decision.input.partition] = decision.input.offset
-        # A checkpoint also covers the decisions that the reader skipped.
+        # The reader may skip decisions about other tools, and `_drain` would wait for them in vain. A checkpoint has
+        # the processor's position in every input topic, so it covers those too.
         if decision.checkpoint is not None:
             for position in decision.checkpoint.inputs:
                 self._decided_offsets[position.topic, committed.partition] = position.next_offset - 1
+
+    def _queue_erasure_if_accepted(self, decision: Decision) -> None:
         if decision.verdict in _ACCEPTED_VERDICTS:
-            key = self._keys_with_payload.pop(decision.execution_id or "", None)
+            key = self._journal_key_by_execution.pop(decision.execution_id or "", None)
             if key:
                 self._keys_to_erase.append(key)
+
+    def _resend_if_oversized(self, decision: Decision) -> None:
+        """If the processor rejected one of this compensator's events as too large, report the outcome alone."""
         event = self._undecided_events.get(decision.input.event_id)
         if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
             return
@@ -544,8 +578,15 @@ def _is_compensation(dispatch: Dispatch) -> bool:
     return dispatch.action is Action.COMPENSATE
 
 
+def _is_undo_refused_or_missing(reason: str) -> bool:
+    return reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO))
+
+
 async def _run_undo(function: CompensationFunction, run: CompensationRun, include_messages: bool) -> FunctionOutcome:
-    """Raises only NoAnswer and CancelledError. `include_messages` adds the error message to the reason."""
+    """Run the function and return (outcome, payload, reason). Raises only NoAnswer and CancelledError.
+
+    A failure's reason starts with a reason code. `include_messages` adds the error message after a newline.
+    """
     result = await run_and_capture(function, run, threads=callback_threads)
     if isinstance(result.error, NoAnswer):
         raise result.error

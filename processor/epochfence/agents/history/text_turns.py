@@ -1,25 +1,23 @@
-"""Identify chat turns by digests of their text, for applications that supply no turn ids.
+"""Work out which logged turns a chat history contains, for applications that supply no turn ids.
 
-A logged call that is missing from a chat history was either lost in a crash, and must be *restored* (added back), or
-dropped on purpose. Telling which requires knowing the turns that the history has seen.
+A turn is a user message and everything up to the model's final reply. Suppose the log has a booking from the turn
+"Book seat 12", but the history that the application passes in has no such tool call. If the application saves only
+text, nothing is wrong. If it crashed before saving the turn, the call must be added back, or the model may book again.
 
-A turn is a user message and everything up to the model's final reply. Its *key* is a digest of all user messages so
-far, and its *base* is the last answered exchange before it. After "Book seat 12", "Done", "Add a meal", the key covers
-both user messages and the base is the booking exchange.
+To tell these cases apart, each finished turn leaves a *receipt* in the log (`TextTurn.to_receipt`). It holds digests of
+the turn's messages, and a *bookmark*: the position in the conversation's list of calls up to which the model has seen
+them. The receipt is written before the application saves the turn, so it does not prove that the turn was saved.
 
-A finished turn leaves a *receipt* in the log with these digests and a *bookmark*, a cursor past the calls that the
-model has seen. The receipt is written before the application saves the turn, so a crash can still lose the turn. A
-receipt is therefore trusted only if the history confirms it:
+Before a model request, `build_text_turn` hashes the history. `TextReceipts` then calls, as needed:
 
-1. A history without a bookmark uses that of its latest answered turn, so calls that the application dropped on purpose
-   are not restored. If the history stores replies verbatim, the reply must match too.
-2. A history that ends at a turn's base may have lost that turn, even if it has an identical answered message.
-3. It has definitely lost the turn if its last exchange matches the preceding turn and differs from this one. Sending
-   the same request is then a retry, and the turn counts as unfinished.
-4. A call belongs to the current turn only if it has the same key and no turn has finished since. The key alone is
-   enough for a replay, which has a bookmark from before the call, or the same message id.
+1. `find_matching_receipt`, unless the history carries a bookmark itself. It finds the history's latest saved turn,
+   whose bookmark says which calls need not be added back. `directly_follows` is a shortcut for the usual case.
+2. `build_revocation`, which corrects the receipt of a lost turn that is now being retried.
+3. `find_last_finished` and `is_from_earlier_turn`, which decide where each missing call goes: into the current turn if
+   that retries the call's request, and otherwise before it.
 
-If no rule applies, the call is restored as part of an earlier turn, so it is neither hidden nor mistaken for a new one.
+Without clear evidence, a call is added back as part of an earlier turn. The model then learns of it, but does not
+take it for the answer to a new request.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,8 +37,9 @@ class Exchange(NamedTuple):
     """Digests of one user message and the model's response. A missing part has an empty digest."""
 
     key: str
-    """Covers all user messages up to and including this one; `text` covers only this one."""
+    """All user messages up to and including this one. A receipt stores it as `turn`."""
     text: str
+    """This user message alone."""
     reply: str = ""
     """The model's last text."""
     tool_call: str = ""
@@ -77,11 +76,11 @@ class TextTurn:
         return TextTurn(request, answered, self.is_unanswered, previous)
 
     def trim_to_base(self) -> "TextTurn":
-        """Drop the exchanges before `base`, which the log does not store."""
+        """Keep only the last answered exchange, which is all that a receipt needs."""
         return replace(self, answered=self.answered[-1:])
 
     def to_fields(self) -> dict[str, str]:
-        """Return the fields that tag a call's ledger entry with this turn."""
+        """Return the digests to log with each call of this turn, for `is_from_earlier_turn`."""
         return build_digest_metadata(self.request.key, self.request.message_id, self.request.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
@@ -100,11 +99,12 @@ class TextTurn:
 
     @property
     def base(self) -> Exchange:
+        """The last answered exchange before the request: where the history ended when this turn started."""
         return self.answered[-1] if self.answered else Exchange("", "")
 
     @property
     def last_retained(self) -> Exchange:
-        """The last exchange that a rewind keeps. An unanswered request is excluded, as it is about to be rerun."""
+        """The last exchange to keep when rolling back to this history. An unanswered request will be rerun."""
         if self.is_unanswered:
             return self.previous or self.base
         return self.request
@@ -134,7 +134,23 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
         return None
     ends = dict(pairwise([*starts, len(messages)]))
     text_digests = {start: _digest_user_text(content.text(messages[start].item)) for start in starts}
+
+    def attachments_at(start: int) -> str:
+        return hash_attachments(content.attachments(messages[start].item))
+
+    # Each key is chained from the one before. Resending an unanswered message is the same turn, so it keeps its key.
     keys = {starts[0]: text_digests[starts[0]]}
+    answered_starts = []
+    previous_turn_start = None
+    for prior_start, start in pairwise(starts):
+        has_same_text = text_digests[prior_start] == text_digests[start]
+        if MessageKind.MODEL in kinds[prior_start:start]:
+            answered_starts.append(prior_start)
+        elif has_same_text and not digests_conflict(attachments_at(prior_start), attachments_at(start)):
+            keys[start] = keys[prior_start]
+            continue
+        previous_turn_start = prior_start
+        keys[start] = _digest(keys[prior_start] + text_digests[start])
 
     @cache
     def exchange_at(start: int) -> Exchange:
@@ -148,26 +164,11 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
             attachments=attachments_at(start),
         )
 
-    def attachments_at(start: int) -> str:
-        return hash_attachments(content.attachments(messages[start].item))
-
-    answered = []
-    previous = None
-    for prior_start, start in pairwise(starts):
-        has_same_text = text_digests[prior_start] == text_digests[start]
-        if MessageKind.MODEL in kinds[prior_start:start]:
-            answered.append(prior_start)
-        elif has_same_text and not digests_conflict(attachments_at(prior_start), attachments_at(start)):
-            # Resending an unanswered message does not start a new turn.
-            keys[start] = keys[prior_start]
-            continue
-        previous = prior_start
-        keys[start] = _digest(keys[prior_start] + text_digests[start])
     return TextTurn(
         exchange_at(starts[-1]),
-        _LazyExchanges(answered, exchange_at),
+        _LazyExchanges(answered_starts, exchange_at),
         is_unanswered=MessageKind.MODEL not in kinds[starts[-1] :],
-        previous=None if previous is None else exchange_at(previous),
+        previous=None if previous_turn_start is None else exchange_at(previous_turn_start),
     )
 
 
@@ -184,12 +185,14 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
 
 
 def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
-    """Return the receipt whose bookmark the history may use (rules 1 and 2).
+    """Return the receipt of the latest answered exchange in the history that has one.
 
-    A sliding window changes the keys, so fall back to matching by message id and then by message text.
+    An application that drops old messages changes the keys, so a receipt may also match by message id or by text. A
+    wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
     """
     replies = {receipt.reply for receipt in newest_first if receipt.reply}
-    is_verbatim = any(exchange.reply in replies for exchange in turn.answered)
+    # Some applications edit replies before saving them. A different reply is evidence only if this one does not.
+    saves_exact_replies = any(exchange.reply in replies for exchange in turn.answered)
     for exchange in reversed(turn.answered):
         by_key = [receipt for receipt in newest_first if receipt.turn == exchange.key]
         by_id = [receipt for receipt in newest_first if receipt.message and receipt.message == exchange.message_id]
@@ -197,11 +200,19 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
         for receipt in (*by_key, *by_id, *by_text):
             if digests_conflict(receipt.attachments, exchange.attachments):
                 continue
-            is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)  # rule 1
-            may_be_lost = receipt.base in (turn.base.key, exchange.key)  # rule 2
-            if not is_replaced and not may_be_lost:
+            has_other_reply = saves_exact_replies and receipt.reply not in ("", exchange.reply)
+            if not has_other_reply and not _may_be_later_turn(receipt, exchange, turn):
                 return receipt
     return None
+
+
+def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn) -> bool:
+    """Return whether the receipt's turn seems to have started after `exchange`, or after the whole saved history.
+
+    Suppose the user says "Book another" twice, and the second turn is lost. Its receipt has the same text as the first
+    exchange, but names that exchange as its base.
+    """
+    return receipt.base in (turn.base.key, exchange.key)
 
 
 def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
@@ -210,29 +221,47 @@ def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
 
 
 def build_revocation(turn: TextTurn, newest_first: Sequence[TurnReceipt], bookmark: str | None) -> TurnReceipt | None:
-    """If the newest turn is being retried, return its receipt reset to the history's `bookmark` (rule 2)."""
+    """If the request repeats the newest receipt's turn, return a copy of that receipt with the history's `bookmark`.
+
+    The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
+    searches find it first and do not skip those calls.
+    """
     if newest_first and newest_first[0].turn == turn.request.key and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
 
 def find_last_finished(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
-    """Return the newest receipt that is not from a lost attempt of the current turn (rule 3)."""
+    """Return the newest receipt, skipping provably lost attempts at the current request.
+
+    Those attempts count as unfinished, so the retry takes over their calls instead of making them again.
+    """
     lost_count = _count_lost_turns(turn.base, newest_first)
     for index, receipt in enumerate(newest_first):
-        if index == lost_count or receipt.turn != turn.request.key:
+        is_lost_attempt = index < lost_count and receipt.turn == turn.request.key
+        if not is_lost_attempt:
             return receipt
     return None
 
 
 def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceipt]) -> int:
-    """Count the most recent turns that are provably missing from a history ending in `last_exchange`."""
+    """Count the most recent turns that are provably missing from a history ending in `last_exchange`.
+
+    For a history that ends in A, these receipts prove that two turns were lost:
+
+        index 0: turn C, with base A
+        index 1: turn B, with base A
+        index 2: turn A, which the history's last exchange matches, while it differs from B and C
+
+    The bases alone are no proof. If an application keeps only one exchange, and each is "Next", "Done", the history
+    looks the same whether or not the last turn was saved.
+    """
     for index, receipt in enumerate(newest_first):
-        if index and all(_matches_only_earlier(last_exchange, receipt, later) for later in newest_first[:index]):
+        if index > 0 and all(_matches_only_earlier(last_exchange, receipt, later) for later in newest_first[:index]):
             return index
-        has_same_base = (receipt.base, receipt.base_reply) == (last_exchange.key, last_exchange.reply)
+        started_from_this_history = (receipt.base, receipt.base_reply) == (last_exchange.key, last_exchange.reply)
         # The application may have deliberately omitted a turn that has no reply text.
-        if not has_same_base or not receipt.reply:
+        if not started_from_this_history or not receipt.reply:
             break
     return 0
 
@@ -252,11 +281,18 @@ def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: 
 def is_from_earlier_turn(
     entry: RequestMetadata, turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
 ) -> bool:
-    """Apply rule 4 to a call's ledger entry. An entry without a turn key counts as earlier."""
+    """Return whether a logged call, whose digests are in `entry`, belongs before the current turn.
+
+    A call with another key, or none, does. But an equal key is ambiguous if a turn has finished since the call
+    (`has_turn_ended`), because the user may have sent the same text as a new request. The call is then current only if
+    the old request is evidently being replayed: the message has the same id, or the history carries a bookmark from
+    before the call (`has_older_bookmark`).
+    """
     if entry.turn_digest != turn.request.key or digests_conflict(entry.attachments_digest, turn.request.attachments):
         return True
     has_same_id = entry.message_digest == turn.request.message_id
-    return has_turn_ended and not (has_older_bookmark or has_same_id)
+    is_replay = has_older_bookmark or has_same_id
+    return has_turn_ended and not is_replay
 
 
 def digests_conflict(first: str, second: str) -> bool:

@@ -1,14 +1,14 @@
 """Implements `epochfence undo`: previews a rollback, submits it, and reports its progress.
 
-The CLI process does not have the tools' undo functions. It stores the request in the log and watches while a running
-agent or proxy carries it out.
+Suppose an agent booked a flight and then a hotel, and an operator wants both undone. The CLI process does not have the
+tools' undo functions. It can only store the request in the log, and watch while a running agent or proxy undoes the
+hotel and then the flight. The command calls these methods of `OperatorRollback`, in order:
 
-A *keyed* call can be shared by several parent calls, each of which *holds* it. A rollback undoes it only with its last
-holder. A parent's *lineage* is the id under which its nested calls are listed.
+1. `select_call` or `select_conversation` chooses what to undo.
+2. `preview` plans the undos, newest call first, and predicts from the log how each will go (a `_Forecast`).
+3. `apply` stores the request (`_submit`), and then polls one undo after the other (`_watch`).
 
-An aborted call is undone by its own compensation, and a successful (`Committed`) one by that of a separate undo call.
-The undo's state is `Compensating` while it runs, `Escalated` if it needs an operator, and `Kept` if the operator kept
-the effect.
+Both `preview` and `apply` produce an `UndoStatusLine` per call, whose `UndoProgress` is what the operator reads.
 """
 
 import asyncio
@@ -101,7 +101,7 @@ _STATUS_BY_FORECAST = {
 
 
 class _PreviewRow(NamedTuple):
-    """A planned step and its forecast. `undo` is the state of the call's compensation, if there is one."""
+    """A planned step and its forecast. `undo` is what `_fetch_undo_state` returned when the forecast was made."""
 
     step: UndoStep
     forecast: _Forecast
@@ -110,6 +110,11 @@ class _PreviewRow(NamedTuple):
 
     @property
     def is_held(self) -> bool:
+        """Whether the call stays because something outside this rollback still needs it.
+
+        Parents that make a nested call with the same deduplication key share one call. Each *holds* it, as in a
+        reference count, and it is undone with its last holder.
+        """
         return self.blocker is not None and self.blocker.reason is NotUndoneReason.HELD
 
     def to_line(self, state: UndoProgress | None = None, reason: str = "") -> UndoStatusLine:
@@ -125,15 +130,15 @@ class _PreviewRow(NamedTuple):
 
 
 class OperatorRollback:
-    """Usage: call `select_call` or `select_conversation`, then `preview`, then `apply`."""
-
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
         self._resources = Resources(call_log)
         self._set_agent("")
+        # Set by `select_call` or `select_conversation`.
         self._scope = RollbackScope(ScopeKind.ROLLBACK)
-        self._range: RollbackRange | None = None  # None if a single call is selected
-        self._rows: dict[str, _PreviewRow] = {}  # by call_id
+        self._conversation_range: RollbackRange | None = None  # None if a single call is selected
+        # Set by `preview`.
+        self._row_by_id: dict[str, _PreviewRow] = {}
 
     def _set_agent(self, agent: str) -> None:
         """Act on behalf of the agent whose tool names have this prefix."""
@@ -159,15 +164,19 @@ class OperatorRollback:
             names = ", ".join(repr(prefix.removesuffix("/")) for prefix in sorted(prefixes))
             raise UsageError(f"several agents have a conversation {conversation!r}: give --agent one of {names}")
         self._set_agent(next(iter(prefixes), ""))
-        self._range = await self._rollbacks.select(conversation, after)
-        self._scope = await self._rollbacks.load_scope(self._range) or self._scope
+        self._conversation_range = await self._rollbacks.select(conversation, after)
+        self._scope = await self._rollbacks.load_scope(self._conversation_range) or self._scope
 
     async def complete_since(self) -> datetime | None:
         """Return when the conversation's known history starts, if earlier calls may have expired."""
-        return None if self._range is None else await self._rollbacks.complete_since(self._range)
+        if self._conversation_range is None:
+            return None
+        return await self._rollbacks.complete_since(self._conversation_range)
 
     async def is_already_requested(self) -> bool:
-        return self._range is not None and await self._rollbacks.find_matching_rollback(self._range) is not None
+        if self._conversation_range is None:
+            return False
+        return await self._rollbacks.find_matching_rollback(self._conversation_range) is not None
 
     # ---- preview -----------------------------------------------------------------------------------------------------
 
@@ -176,30 +185,43 @@ class OperatorRollback:
         loader = PlanLoader(self._call_log, self._scope, is_preview=True)
         steps = await loader.load_steps()
         rows = await self._build_rows(steps)
-        self._rows = {row.step.listed.call_id: row for row in rows}
-        if self._range is not None:
-            rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))  # expired, with a reused id
-            return [row.to_line() for row in rows]
-        target_row = self._rows.get(self._scope.listed[0].call_id)
-        if target_row is None:
+        self._row_by_id = {row.step.listed.call_id: row for row in rows}
+        if self._conversation_range is None:
+            return self._preview_single_call(rows, loader.inputs)
+        # Also list the calls that have expired, and whose ids now belong to newer calls.
+        rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))
+        return [row.to_line() for row in rows]
+
+    def _preview_single_call(self, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> list[UndoStatusLine]:
+        """Return one line for the selected call with its nested calls, and one for each shared call that differs.
+
+        A shared call may stay because it is held, or be undone although the parent that first made it is not part of
+        this plan. The operator could guess neither from the first line.
+        """
+        target = self._row_by_id.get(self._scope.listed[0].call_id)
+        if target is None:
             return []
-        # Add the keyed calls that it affects: those held by others, and those undone with it but not with a parent.
-        keyed_rows = [row for row in rows if row is not target_row and (row.is_held or row.step.parent_lineage is None)]
-        return [_build_single_call_line(target_row, rows, loader.inputs), *(row.to_line() for row in keyed_rows)]
+        shared_rows = [row for row in rows if row is not target and (row.is_held or row.step.parent_lineage is None)]
+        return [_build_single_call_line(target, rows, inputs), *(row.to_line() for row in shared_rows)]
 
     async def _build_rows(self, steps: list[UndoStep]) -> list[_PreviewRow]:
-        """Forecast each step. An unfinished undo delays later steps, and a blocked nested call blocks its parent."""
+        """Forecast each step, given the steps before it. Newer calls come first, and nested calls before their parent.
+
+        - Undos run in order, so one that is running or failing makes the remaining steps wait.
+        - A nested call that cannot be undone keeps its parent from being fully undone, unless it is merely held. Its
+          `parent_lineage` equals that parent's `lineage`.
+        """
         rows = []
         ids_to_undo = set[str]()
         blocked_parents = set[str | None]()
-        is_waiting = False
+        is_newer_undo_pending = False
         for step in steps:
             row = await self._build_row(step, ids_to_undo)
             if step.loaded is not None and step.loaded.lineage in blocked_parents and row.to_line().state is TO_UNDO:
                 row = row._replace(forecast=_Forecast.NESTED_CALL_BLOCKED)
-            elif row.forecast is _Forecast.WILL_UNDO and is_waiting:
+            elif row.forecast is _Forecast.WILL_UNDO and is_newer_undo_pending:
                 row = row._replace(forecast=_Forecast.WAITING)
-            is_waiting |= row.forecast in (_Forecast.BEING_UNDONE, _Forecast.UNDO_FAILING)
+            is_newer_undo_pending |= row.forecast in (_Forecast.BEING_UNDONE, _Forecast.UNDO_FAILING)
             if row.to_line().state is not CANNOT_UNDO:
                 ids_to_undo.add(step.listed.call_id)
             elif not row.is_held:
@@ -230,51 +252,65 @@ class OperatorRollback:
         return _PreviewRow(step, forecast, blocker=None, undo=undo)
 
     async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
-        """Fetch the state of the compensation that removes the call's effect, or None if none was requested."""
+        """Fetch the state of the call's undo, or None if none was requested.
+
+        An aborted call's own state tracks its undo. A successful (`Committed`) call is final, so the log tracks its
+        undo as a separate *undo call*. Either way, the state is:
+
+            Compensating          the undo is due or running
+            Escalated             it needs an operator
+            Kept                  an operator chose to keep the effect
+            has_no_effect(state)  nothing is left to undo
+        """
         state: CallState | None = loaded.state
-        if not isinstance(state, Committed):
+        if not isinstance(state, Committed):  # it may have changed since it was loaded
             state = await self._call_log.fetch_state(loaded.call.call_id)
         if isinstance(state, Committed):
-            undo = await self._call_log.fetch_state(to_undo_id(state.call_id))
-            if undo is None or isinstance(undo, Cancelled) or not await self._call_log.is_undo_of(undo, state):
-                return None
-            state = undo
+            state = await self._fetch_undo_call(state)
         return None if isinstance(state, Permit | Cancelled) else state  # still in flight, or never opened
+
+    async def _fetch_undo_call(self, success: Committed) -> CallState | None:
+        """Ignore an undo call that never opened, or that belongs to an expired call with the same id."""
+        undo = await self._call_log.fetch_state(to_undo_id(success.call_id))
+        if undo is None or isinstance(undo, Cancelled) or not await self._call_log.is_undo_of(undo, success):
+            return None
+        return undo
 
     # ---- submitting and watching -------------------------------------------------------------------------------------
 
     async def apply(self, lines: list[UndoStatusLine], wait_s: float) -> AsyncIterator[UndoStatusLine]:
         """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
         # An expired call whose id was reused has no row of its own.
-        previewed = {line.call_id: self._rows[line.call_id] for line in lines if line.call_id in self._rows}
+        previewed = {line.call_id: self._row_by_id[line.call_id] for line in lines if line.call_id in self._row_by_id}
         rollback_id, rows = await self._submit(list(previewed.values()))
-        blocking_state = None
+        newer_undo_progress = None  # set once an undo stays unfinished: the rest cannot start, so are not watched
         for row in rows:
             if row.forecast is _Forecast.RESOURCE_CHANGED:
                 hint = "The request is on record. It succeeds if that call is undone first, and else needs a person"
                 yield row.to_line(CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
             elif row.forecast in (_Forecast.UNDONE, _Forecast.BLOCKED, _Forecast.NEEDS_RESOLVE):
                 yield row.to_line()
-            elif blocking_state is not None:
-                reason = NO_PROCESS if blocking_state is UndoProgress.WAITING else "a later call is first"
+            elif newer_undo_progress is not None:
+                reason = NO_PROCESS if newer_undo_progress is UndoProgress.WAITING else "a later call is first"
                 yield row.to_line(UndoProgress.WAITING, reason)
             else:
                 state, reason = await self._watch(row, rollback_id, wait_s)
                 if state in UNFINISHED:
-                    blocking_state = state
+                    newer_undo_progress = state
                 yield row.to_line(state, reason)
 
     async def _submit(self, previewed: list[_PreviewRow]) -> tuple[str | None, list[_PreviewRow]]:
-        """Store the request. Return the rollback's call_id (None for a single call) and the rows to watch.
+        """Store the request. Return the rollback's id (None for a single call) and the rows to watch.
 
-        A rollback is planned here, because its calls might otherwise expire before an agent starts.
+        A conversation's rollback is itself logged as a call, which an agent picks up. No agent may start for a long
+        time, so plan the rollback here and renew the retention of what it needs, which might otherwise expire.
         """
-        if self._range is None:
+        if self._conversation_range is None:
             await self._executor.undo(self._scope.listed[0].call_id, wait=False)
             return None, previewed
-        started = await self._rollbacks.find_matching_rollback(self._range)
+        started = await self._rollbacks.find_matching_rollback(self._conversation_range)
         if started is None:
-            started = await self._rollbacks.open(self._range, new_rollback_id())
+            started = await self._rollbacks.open(self._conversation_range, new_rollback_id())
         scope = await self._rollbacks.load_scope(started.selection, started.call_id)
         if scope is None:  # the conversation has expired
             return started.call_id, previewed
@@ -283,9 +319,9 @@ class OperatorRollback:
         await loader.retention.renew(loader.inputs)
         rows = []
         for step in steps:
-            row = self._rows.get(step.listed.call_id)
+            row = self._row_by_id.get(step.listed.call_id)
             if row is None or row.step.blocker != step.blocker:  # the log has changed since the preview
-                row = await self._build_row(step, self._rows)
+                row = await self._build_row(step, self._row_by_id)
             rows.append(row)
         planned_ids = {step.listed.call_id for step in steps}
         already_undone = [
@@ -296,11 +332,19 @@ class OperatorRollback:
         return started.call_id, already_undone + rows + await self._build_rows(plan.build_replaced_steps(scope, steps))
 
     async def _watch(self, row: _PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
-        """Poll a call's undo until it finishes or `wait_s` passes. Return (progress, reason)."""
+        """Poll a call's undo, and return (progress, reason) as soon as one of these applies:
+
+        1. It is decided: the effect is gone, an operator kept it, or the rollback finished without this call.
+        2. It is escalated, and waiting will not help: the undo was refused, or no process has ever attempted it.
+        3. No agent has reacted within `_PICKUP_TIMEOUT_S`.
+        4. `wait_s` has passed.
+
+        A process records a *lease* in the log before it attempts an undo, so the number of leases shows activity.
+        """
         assert row.step.loaded is not None
         clock = asyncio.get_running_loop().time
         started_s = clock()
-        lease_counts = set[int]()  # a second value means that a process attempted the undo meanwhile
+        seen_lease_counts = set[int]()
         for delay_s in retry_delays_s():
             # Read the rollback first: if it has finished, a missing undo will never be opened.
             is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
@@ -311,33 +355,36 @@ class OperatorRollback:
                 return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
             if undo is None and is_rollback_finished:
                 return CANNOT_UNDO, LEFT_OUT
+
             lease_count = await self._count_lease_entries(undo)
             is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
-            # An escalation that predates this request is not final yet, because the agent may still retry the undo.
+            # If the undo was already escalated in the preview, this request may make an agent retry it. So believe the
+            # escalation only if it is new, or if the agent has had its chance.
             if isinstance(undo, Escalated) and (is_rollback_finished or is_pickup_overdue or undo != row.undo):
                 if (refusal := await self._call_log.fetch_undo_refusal(undo)) is not None:
                     return CANNOT_UNDO, f"{refusal}. It needs a person"
                 if not lease_count:
                     return CANNOT_UNDO, NO_TOOL
-            lease_counts.add(lease_count)
+
+            seen_lease_counts.add(lease_count)
             if is_pickup_overdue and not lease_count and not await self._has_agent_started(row, undo, rollback_id):
                 return UndoProgress.WAITING, NO_PROCESS
             if clock() - started_s >= wait_s:
                 break
             await asyncio.sleep(min(delay_s, 1))
-        return _describe_unfinished(is_escalated=isinstance(undo, Escalated), was_attempted=len(lease_counts) > 1)
+        return _describe_unfinished(is_escalated=isinstance(undo, Escalated), was_attempted=len(seen_lease_counts) > 1)
 
     async def _count_lease_entries(self, undo: CallState | None) -> int:
-        """Return the length of the undo's lease ledger, which grows whenever a process attempts the undo."""
         if undo is None or isinstance(undo, Cancelled):
             return 0
         head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
         return 0 if head is None else head.count
 
     async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
-        """Whether the log shows that an agent has started this undo.
+        """Whether an agent has taken its first step towards this undo, although it has no lease yet.
 
-        In a rollback, the agent first opens the undo call. For a single call, it first closes the nested-call ledger.
+        For a conversation, that step is to open the undo call. For a single call, `_submit` has already requested the
+        undo, and the agent's first step is to close the call's list of nested calls.
         """
         assert row.step.loaded is not None
         if rollback_id is not None:
@@ -351,6 +398,7 @@ def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[st
 
 
 def _build_single_call_line(target: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
+    """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
     if target.forecast is _Forecast.NESTED_CALL_BLOCKED:
         nested = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
         return target.to_line(

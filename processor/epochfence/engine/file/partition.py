@@ -1,7 +1,21 @@
-"""One partition of a file log: the task that decides its events, its watchdog, and the open transaction's writes.
+"""Runs the processor for one partition of a log that is stored in a SQLite file instead of Kafka.
 
-For each batch, the Decider calls `append_event` per event, then `flush`, then `on_commit` or `abort`. An event and its
-decision are committed together. `steady_ms` is the time of a SteadyClock, which resists wall clock jumps.
+`PartitionTask` turns each event, such as a tool's result, into a decision. On Kafka, a consumer feeds it and a producer
+takes its output. `FilePartition` plays both parts, so that an event and its decision are stored in one commit. For each
+batch of events, the file's owner (`Decider`) opens a SQLite transaction and calls:
+
+1. `append_event` for each event. The task decides it, and hands its output back through `write_decision`.
+2. `flush`, which inserts the buffered events and decisions.
+3. `on_commit` or `abort`, once the transaction has ended, to keep or revert the state in memory.
+
+Between batches, `poll_timeouts` asks the watchdog for Timeout events for overdue calls.
+
+If the system clock jumped a year ahead by mistake, calls must not all expire or time out. Hence several clocks:
+
+    now_ms            the wall clock, which timestamps events and decisions
+    steady_ms         the wall clock, ignoring a large forward jump until it has lasted ten minutes
+    stream_time_ms    expires old calls. It follows the event timestamps up to `steady_ms`, and never goes back
+    time.monotonic()  measures how long the watchdog has watched a call
 """
 
 import time
@@ -23,11 +37,12 @@ from epochfence.protocol.events import Timeout
 from epochfence.wire.codec import OutputDecoder, SchemaLookup, build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
+_DECIDE_BATCH_SIZE = 1_000
 _WATCHDOG_BATCH_SIZE = 100
 
 
 class FilePartition:
-    """Recovers a partition from the file and acts as the Sink of its task. Not thread-safe.
+    """The constructor recovers the partition's state from the file. Not thread-safe.
 
     Methods that write need an open transaction on `log`. Raises LogError if the file is inconsistent. The watchdog
     times out calls that are `grace_ms` overdue; None disables it.
@@ -41,20 +56,24 @@ class FilePartition:
         self._now_ms = 0
         self._rejections = RejectionLog(log.topic_metadata.partition_count)
         self._listener: Callable[[int, CommitResult], None] | None = None
+
+        # Buffered for the open transaction. There is one list of events per input topic.
         self._event_rows: tuple[list[Row], ...] = tuple([] for _ in INPUT_TOPICS)
         self._decisions: list[DecisionRecord] = []
+
         decoders, output_decoder = build_event_decoders(schema_lookup), OutputDecoder(schema_lookup)
         self._parse_input_ends = partial(parse_input_ends, output_decoder)
-        self._bytes_since_pack = PACK_BYTES
-        """Starts above the threshold, because the previous processor may have left enough rows to pack."""
+        self._bytes_since_pack = PACK_BYTES  # due at once: the previous processor may have left rows to compress
+
+        # Recover from `epoch-table`, which holds the latest state of each call.
         table = FileTable(partition_id, log, output_decoder, lambda: self._now_ms)
-        # A file needs no consumer group to detect data loss: it is lost or kept as a whole.
+        # On Kafka, the consumer group's offsets reveal lost decisions. A file is lost or kept as a whole.
         group_offsets = (0,) * len(INPUT_TOPICS)
         history = FileHistory(partition_id, log)
         recovered = Recovery(
             partition_id, history, log.topic_metadata, parameters, decoders, output_decoder, group_offsets, store=table
         ).run()
-        # `recovered.rewrite` can be ignored: the table is also the store, which recovery has already updated.
+        # Recovery has already repaired `table` in place, so the rows in `recovered.rewrite` need not be written.
         self._task = PartitionTask(partition_id, log.topic_metadata, parameters, decoders, recovered.state)
         self._decisions_end = log.end_offset("decisions", partition_id)
         self._watchdog: Watchdog | None = None
@@ -72,7 +91,8 @@ class FilePartition:
     def append_event(self, input_index: int, key: bytes, value: bytes, now_ms: int) -> int:
         """Append an event to `INPUT_TOPICS[input_index]`, decide it, and return its offset.
 
-        Deciding immediately preserves the arrival order, even within a millisecond.
+        The task's input buffer (`merge`) interleaves the topics by timestamp, and could reorder events of the same
+        millisecond. Deciding each event at once preserves the order of arrival.
         """
         offset = self._task.merge.get_position(input_index)
         self._task.merge.offer(input_index, now_ms, offset, key, value)
@@ -82,10 +102,11 @@ class FilePartition:
 
     def _decide(self, now_ms: int) -> None:
         self._now_ms = now_ms
+        # The merge waits for an empty topic, which might still deliver an older event, unless it is marked as read.
         for input_index in range(len(INPUT_TOPICS)):
             self._task.merge.mark_end(input_index)
         while self._task.merge.has_records():
-            self._task.decide(1_000, now_ms, self)
+            self._task.decide(_DECIDE_BATCH_SIZE, now_ms, self)
             if self._task.blocked_by is not None:
                 raise ClusterError(str(self._task.blocked_by))
 
@@ -94,29 +115,31 @@ class FilePartition:
         return self._task.stream_time_ms
 
     def configure(self, parameters: Parameters) -> None:
-        """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
+        """Set new parameters. The next commit records them, and they take effect in the transactions after it."""
         self._task.configure(parameters)
 
     def flush(self, steady_ms: int) -> Sequence[DecisionRecord]:
-        """Write the buffered events and decisions, and return the decisions. `steady_ms` caps the stream time."""
-        # Events go first, because a table row may hold a back-reference to an event's bytes.
+        """Write the buffered events, the changed call states and the decisions. Return the decisions."""
+        # Events go first: to save space, a call's state may point to the arguments in its stored event.
         for input_index, rows in enumerate(self._event_rows):
             if rows:
                 self._log.append(INPUT_TOPICS[input_index], self.partition_id, rows)
         if self._task.has_uncommitted:
-            self._task.seal(max(steady_ms, self._task.stream_time_ms), self)
+            # Sealing expires old calls, updates `epoch-table`, and emits the batch's last decision with a checkpoint.
+            max_stream_time_ms = max(steady_ms, self._task.stream_time_ms)
+            self._task.seal(max_stream_time_ms, self)
         # A row is a DecisionRecord without its first field, the partition.
         self._log.append("decisions", self.partition_id, [decision[1:] for decision in self._decisions])
         self._pack_if_due()
         return self._decisions
 
     def _pack_if_due(self) -> None:
-        """Try to compress recent rows into a pack, once per quarter pack of new decisions."""
+        """Try to compress a batch of rows (a *pack*), each time that PACK_BYTES / 4 of decisions have been added."""
         self._bytes_since_pack += sum(len(decision.value) for decision in self._decisions)
         if self._decisions and 4 * self._bytes_since_pack >= PACK_BYTES:
             self._bytes_since_pack = 0
             if self._log.pack(self.partition_id, self._parse_input_ends):
-                # A second pack gradually clears the backlog of an interrupted migration.
+                # An interrupted format migration leaves many rows uncompressed. A second pack helps to catch up.
                 self._log.pack(self.partition_id, self._parse_input_ends)
 
     def on_commit(self) -> None:
@@ -150,7 +173,7 @@ class FilePartition:
         self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 
     def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Ignore a row of `epoch-table`, because FileTable writes the same rows with more columns."""
+        """Ignore the task's output for `epoch-table`: it has already stored the same rows through FileTable."""
 
     @property
     def next_due_s(self) -> float | None:
@@ -158,7 +181,11 @@ class FilePartition:
         return None if self._watchdog is None else self._watchdog.next_due_s
 
     def poll_timeouts(self, now_ms: int, steady_ms: int) -> list[Timeout]:
-        """Return Timeouts for overdue calls. Uses `steady_ms`, as stream time never goes back and so may be ahead."""
+        """Return Timeouts for overdue calls.
+
+        Deadlines are compared with `steady_ms`. Stream time stays ahead after the clock is set back, so it would time
+        calls out early.
+        """
         self._rejections.flush_due()  # an idle partition has no commit to do this
         if self._watchdog is None:
             return []

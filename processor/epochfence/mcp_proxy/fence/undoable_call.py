@@ -1,7 +1,19 @@
-"""A call to a tool with `in_doubt = "undo"`, which is undone if it misses its deadline or is cancelled.
+"""A proxied MCP tool call that is undone if it misses its deadline or is cancelled (`in_doubt = "undo"`).
 
-Cancellations are never forwarded: the server would then not respond, and the undo may need the result, such as the id
-of a new issue. If the server returns an MCP task handle, the client polls the task and receives the outcome that way.
+Suppose a client calls `create_issue`, and the server is too slow. The client is told that the call was aborted, but the
+proxy keeps waiting for the response, because the undo needs the new issue's id. For the same reason a cancellation is
+never forwarded: the server would then not respond.
+
+1. Once the call is open in the log, the base class sets `self.run`, which holds the deadline, and calls `_call_server`.
+2. The call runtime logs the result, or a timeout at the deadline. The log decides which of them counts.
+3. The proxy passes that outcome to `send_reply`. The client receives whatever the future `self.reply` resolves to.
+
+`cancel` can come at any point. The time limits are:
+
+    tool.timeout_s        from sending the request to the deadline
+    tool.max_timeout_s    if set, each progress report restarts `timeout_s`, up to this total
+    USER_INPUT_TIMEOUT_S  time that the server spends waiting for input is added to both, up to this total
+    DECISION_TIMEOUT_S    this long after the deadline, stop waiting for the log and report an unknown outcome
 """
 
 import asyncio
@@ -38,23 +50,24 @@ class UndoableCall(ProxiedCall):
         super().__init__(session, request, line, tool, server)
         self._get_runtime = get_runtime
         self._task: ServerTask | None = None
-        """Set once the client has received a task handle."""
+        """The task that the client polls, once `_follow_task` has given it the handle."""
         self._is_outcome_reported = False
-        self._pause_timer: asyncio.TimerHandle | None = None
+        """Not the same as `reply.done()`, which is also true after a task handle or a cancellation."""
+        self._input_timer: asyncio.TimerHandle | None = None
         self._decision_timer: asyncio.TimerHandle | None = None
 
     async def _call_server(self, run: Run) -> ServerResponse:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
-        run.restart_timeout(self.tool.max_timeout_s or self.tool.timeout_s)
+        run.restart_timeout(max_timeout_s=self.tool.max_timeout_s or self.tool.timeout_s)
         self._extend_deadline_for_input(run, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
-        self._check_decision_timeout(run)
+        self._enforce_decision_timeout(run)
         token = self._listen_for_progress(run)
         try:
             response = await self.session.request(self.request, self.line)
             return await self._follow_task(response, run) if is_task_handle(response) else response
         finally:
-            if self._pause_timer is not None:
-                self._pause_timer.cancel()
+            if self._input_timer is not None:
+                self._input_timer.cancel()
             self.session.on_progress.pop(token, None)
 
     def _extend_deadline_for_input(self, run: Run, last_poll_s: float, budget_s: float) -> None:
@@ -67,9 +80,9 @@ class UndoableCall(ProxiedCall):
             run.extend_deadline(paused_s)
             budget_s -= paused_s
         interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
-        self._pause_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)
+        self._input_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)
 
-    def _check_decision_timeout(self, run: Run) -> None:
+    def _enforce_decision_timeout(self, run: Run) -> None:
         """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
         loop = asyncio.get_running_loop()
         remaining_s = run.deadline_s + DECISION_TIMEOUT_S - loop.time()
@@ -77,7 +90,7 @@ class UndoableCall(ProxiedCall):
             self.send_reply(model_messages.format_undecided(self.name))
         elif not self._is_outcome_reported:
             # Check again just after that time, because the deadline may have moved by then.
-            self._decision_timer = loop.call_later(remaining_s + 0.01, self._check_decision_timeout, run)
+            self._decision_timer = loop.call_later(remaining_s + 0.01, self._enforce_decision_timeout, run)
 
     def _listen_for_progress(self, run: Run) -> object:
         """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
@@ -95,7 +108,12 @@ class UndoableCall(ProxiedCall):
         return token
 
     async def _follow_task(self, handle: ServerResponse, run: Run) -> ServerResponse:
-        """Wait for an MCP task's result. The client gets the handle only after the task is recorded in the log."""
+        """Poll for the result, after the server has responded with the handle of an MCP task (a background job).
+
+        The client gets the handle too, and polls the proxy. But first the log must link the task to this call, or a
+        restarted proxy could not tell whether the task's effect was undone. If that write fails, the handle is
+        withheld, and the client gets the outcome as an ordinary response.
+        """
         task = ServerTask(self.session, handle, partial(self.cancel, None))
         self.session.active_tasks.add(task)
         self.session.tasks[task.task_id] = task
@@ -135,5 +153,6 @@ class UndoableCall(ProxiedCall):
             return
         cancel_message = reply if self.is_cancelled and isinstance(reply, str) else None
         self._task.set_outcome(json.loads(self._encode_reply(reply)), cancel_message)
+        # Keep answering the client's polls for as long as the task is retained.
         evict_task = partial(self.session.tasks.pop, self._task.task_id, self._task)
         asyncio.get_running_loop().call_later(self._task.retention_ms / 1000, evict_task)
