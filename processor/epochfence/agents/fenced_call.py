@@ -1,13 +1,16 @@
-"""Submit one call of a `@fenced` function to the call runtime, which works with bytes rather than Python values.
+"""Turn one invocation of a `@fenced` Python function into a request to the call runtime.
 
-`Fence` creates a `FencedCall` per invocation and uses it in three steps:
+When an agent calls `book(seat=12)`, the function must not simply run. The runtime first logs the call, so that a retry
+gets the stored result and a timeout triggers the undo. But the runtime works with bytes, on the fence's event loop,
+while the caller has Python values and may be on another thread or loop. `FencedCall` connects the two:
 
-    body = call.invocation.build_body(args, kwargs)  # runs the function and serializes its result
-    call_result = await call.run(body)               # runs the body once, several times, or (a duplicate) not at all
-    return call.results.get_result(call_result)      # returns the value, or raises
-
-`Ended` is the result of a call, and `NotDone` is the error for a call that produced no value. A call is *direct* if the
-model requested this very tool, and *abandoned* once its caller will no longer receive the result.
+1. `Fence` creates it in the caller's context, from which it derives the call's identity.
+2. `Fence` calls `run` (or `run_blocking`, or `submit`), which builds the request and waits for its outcome.
+3. The runtime calls back `_read_before`, if the tool has a `before` callback to save the state that its undo restores,
+   and then `_run_attempt`, once per attempt. For a duplicate it calls neither.
+4. `Fence` converts the outcome with `results.get_result`, which returns the value or raises `NotDone`, an error with a
+   message for the model.
+5. If the result will not reach the model, say because the agent framework timed out, `Fence` calls `roll_back`.
 """
 
 import asyncio
@@ -88,12 +91,18 @@ class FencedCall:
         self._bridge = bridge
         self.tool = tool
         self._runtime_tool = runtime_tool
+
+        # Where the call is made. The site describes what encloses it: a tool call requested by the model, another
+        # fenced tool, or a transaction. The call is direct if the model requested this very tool, rather than one that
+        # uses it as a helper.
         self._site = site = call_sites.get_current_site()
-        self._enclosing_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
-        model_call = None if self._enclosing_model_call is None else self._enclosing_model_call.call
+        self._running_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
+        model_call = None if self._running_model_call is None else self._running_model_call.call
         self.is_direct = model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
         direct_call = model_call if self.is_direct else None
         self._conversation = None if site is None else site.conversation()
+
+        # What identifies the call, so that a retry is recognized.
         self._arguments = CallArguments(
             tool,
             arguments,
@@ -104,20 +113,25 @@ class FencedCall:
             model_arguments=None if direct_call is None else direct_call.arguments,
         )
         self._identity = resolve_identity(fence, self._arguments, site, direct_call)
-        self._caller_loop = find_running_loop()
-        self.has_ended = False
 
+        # How it runs, and how the result returns to the caller.
+        self._caller_loop = find_running_loop()
         transaction = site.transaction if site is not None and site.parent_fence is fence else None
         key_id = self._identity.first_id if self._identity.is_key else ""
         self._waiter = CallWaiter(bridge, site, transaction, key_id=key_id, is_direct=self.is_direct)
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, site, self._waiter.tracker)
         self.results = ResultConverter(bridge, self.invocation, self._waiter, model_call, is_direct=self.is_direct)
-        if self._enclosing_model_call is not None:
-            self._enclosing_model_call.fenced_calls.append(self)
+
+        # When the model's tool call returns, `Fence` chooses which of its `fenced_calls` to roll back (step 5), based
+        # on `is_direct`, `has_ended`, `is_abandoned` and `not_done`.
+        self.has_ended = False
+        if self._running_model_call is not None:
+            self._running_model_call.fenced_calls.append(self)
         warn_if_scope_ambiguous(bridge, tool, site)
 
     @property
     def is_abandoned(self) -> bool:
+        """Whether the caller has stopped waiting for the result."""
         return self._waiter.is_abandoned
 
     @property
@@ -125,7 +139,7 @@ class FencedCall:
         return self.results.not_done
 
     async def run(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """Run the call to completion. `body` returns the serialized result. Raises NotDone and FenceAwayError."""
+        """Wait for the outcome. `body` runs the tool and serializes its result. Raises NotDone and FenceAwayError."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(resources):
             with self._convert_option_errors("its resource="):
@@ -174,50 +188,52 @@ class FencedCall:
         tool = self.tool
         site = self._site
         arguments = self._arguments
-        if self._enclosing_model_call is not None and self.is_direct and self._enclosing_model_call.has_failed:
+        if self._running_model_call is not None and self.is_direct and self._running_model_call.has_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
-        if resources is None:
-            resource_names = []
-        elif isinstance(resources, list | set | frozenset | tuple):
-            resource_names = list(resources)
-        else:
-            resource_names = [resources]
-        if any(name is None or name == "" for name in resource_names):
-            raise UsageError(f"{tool.name}: its resource= gave an empty name")
+        resource_names = _to_resource_names(tool, resources)
         labels = self._evaluate_option(tool.labels) or {}
         if not isinstance(labels, Mapping):
             raise UsageError(f"{tool.name}: its labels= must give a dict of texts, not a {type(labels).__name__}")
         run_attempt = partial(self._run_attempt, body)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.needs_thread = needs_thread(body) or (tool.before is not None and needs_thread(tool.before))
-        request.target = arguments.fingerprint.encode()  # it waits for aborted calls with the same target
+        # The runtime first waits for aborted calls with the same target, whose undo could remove the new effect.
+        request.target = arguments.fingerprint.encode()
         request.resources = {format_key(name, "resource", arguments.hidden_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._read_before
         if site is not None:
-            request.outer = site.parent_run if site.parent_fence is self._fence else None
-            if request.outer is not site.parent_run:
-                tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
-            request.note = site.register_request(tool.name, is_direct=self.is_direct)  # ledger metadata
-            # An exclusive agent run, if this fence started it, may open calls only until a newer run supersedes it.
-            if (run := site.exclusive_run) and run.has_begun_in(self._bridge.runtime.log):
-                request.exclusive_run = run
-                if run.conversation == self._conversation:
-                    request.note = add_run_id(request.note, run.id)
-            if site.model_calls:
-                request.undo_if_cancelled = site.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
+            self._inherit_from_site(request, site)
         return request
+
+    def _inherit_from_site(self, request: Request, site: call_sites.CallSite) -> None:
+        """Link the request to the parent call, the agent run and the model's tool call that enclose it."""
+        tool = self.tool
+        request.outer = site.parent_run if site.parent_fence is self._fence else None
+        if site.parent_run is not None and site.parent_fence is not self._fence:
+            tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
+        # The note is stored with the call, so that the call can later be matched to the chat history.
+        request.note = site.register_request(tool.name, is_direct=self.is_direct)
+        # An application can allow only a conversation's newest agent run to start tools. The runtime can check that
+        # only if the run was recorded in this fence's log.
+        if (agent_run := site.exclusive_run) and agent_run.has_begun_in(self._bridge.runtime.log):
+            request.exclusive_run = agent_run
+            if agent_run.conversation == self._conversation:
+                request.note = add_run_id(request.note, agent_run.id)
+        if site.model_calls:
+            request.undo_if_cancelled = site.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
 
     @property
     def _outlives_caller(self) -> bool:
-        """Whether a call with `in_doubt="finish"` continues when the framework stops waiting.
+        """Whether the call continues when the framework stops waiting.
 
-        That requires a conversation or a key, through which the result can still reach the model.
+        A tool with `in_doubt="finish"` prefers completing to being undone. That is only safe if the model can still get
+        the result: later in the conversation, or by repeating the call with the same business key.
         """
         return self._runtime_tool.finishes and (self._conversation is not None or self._identity.is_key)
 
     async def _run_attempt(self, body: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
-        """Run the tool once, holding its concurrency slot only while it occupies a thread."""
+        """Run the tool once. The runtime limits its threads with slots, so keep the slot only while using a thread."""
         slot = call.run.slot
         if slot is None or not needs_thread(body):
             # Any slot was only needed for `before`.
@@ -283,14 +299,15 @@ class FencedCall:
             self._waiter.unwatch_step()
 
     def _build_not_started_error(self, error: Exception, cause: BaseException) -> NotDone:
-        if cause is not error:  # only for _BeforeFailedError
+        has_before_failed = cause is not error
+        if has_before_failed:
             reason = self.results.record_option_failure("its before=", cause)
         elif isinstance(error, CallRefusedError | TooLargeError):
             subject = "the old state is" if isinstance(error, EntryTooLargeError) else "its arguments are"
             reason = f"{subject} too large"
         else:
             reason = str(error)
-        # TakenBackInPartError: an earlier call with this key is being rolled back, and may never free the key.
+        # "Busy" invites a retry, but an earlier call with this key that is partly rolled back may never free the key.
         if isinstance(error, BusyError) and not isinstance(error, TakenBackInPartError):
             return build_busy_error(self.tool.name, reason)
         return build_no_effect_error(self.tool.name, outcome=None, message=reason)
@@ -314,8 +331,22 @@ class FencedCall:
         if call_result is None or isinstance(call_result.outcome, Failed):
             return None
         if isinstance(waiter.runtime_call, Started):
+            # The wait never completed, so it has not set the details that choose the wording for the model.
             waiter.advice_inputs = replace(waiter.runtime_call.call.advice_inputs, is_cancelled_by_framework=True)
         return self.results.build_failure(call_result, self.invocation.error)
+
+
+def _to_resource_names(tool: FencedTool, resources: Any) -> list[Any]:
+    """Normalize what the `resource` callback returned: the names to lock while the tool runs."""
+    if resources is None:
+        resource_names = []
+    elif isinstance(resources, list | set | frozenset | tuple):
+        resource_names = list(resources)
+    else:
+        resource_names = [resources]
+    if any(name is None or name == "" for name in resource_names):
+        raise UsageError(f"{tool.name}: its resource= gave an empty name")
+    return resource_names
 
 
 async def _to_coroutine(value: Awaitable[Value]) -> Value:

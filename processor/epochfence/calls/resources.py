@@ -1,19 +1,21 @@
-"""Serialize calls on the same resource (a lock key such as `seat/12`) across all processes.
+"""A lock across processes for the data that a tool call changes, which also protects that data from stale undos.
 
-Each resource has a ledger (an append-only list in the log) of *claims*. The newest claim is the lock.
+Call A sets a price from 10 to 20 and times out. If call B sets it to 30 before A's undo restores 10, B's write is lost.
+So both name a *resource*, such as `price/42`, and B waits until A has *settled*: neither its tool nor its undo has work
+left. And if A succeeds but is rolled back after B has written, its undo must be refused.
 
-1. A call waits, holding nothing, until the newest claimant of each of its resources has *settled*: neither its tool
-   nor its undo has work left. Competing processes queue by taking a `Ticket`.
-2. It opens and appends its claim with a compare-and-set on the entry count. If it loses the race, it ends without
-   effect and waits again.
-3. It stores the prior state in its `start` ledger. Only then does the tool start.
-4. An undo claims the resources again. It is refused (`PersonNeeded`) if it could overwrite a later call's effect, or
-   that of a parent call on the same resource, which may have written after its nested call. If the later call is being
-   undone, it waits for that first; `rollback.wait_limits` explains why this cannot deadlock.
-5. If an operator closes a call during its undo, the undo holds the resources until its lease expires.
+Each resource has an append-only list in the log (a *ledger*) of claims. The newest claim is the lock. There is no
+unlock entry: waiters watch the state of the claimant. For each call with resources, the call runtime runs:
 
-Each claim links to the previous claim that may still have an effect, so step 4 follows links instead of scanning the
-ledger. For example, if A and then B set a price, B links to A, and A can be undone only after B.
+1. `ResourceWait.wait_for_all`, which queues behind other waiters and then calls `Resources.wait_until_free`.
+2. `Resources.claim`, which appends a claim with a compare-and-set on the entry count. A call that loses this race ends
+   without effect and waits again. The winner saves the prior state, and only then starts its tool.
+3. `Resources.claim_for_undo`, if the call is undone. It takes the lock again, or raises `PersonNeeded` to hand the call
+   to an operator if the undo could overwrite a later write.
+
+To find later writes, each claim has a `position`. Its `previous` links to the last claimant whose effect may still
+exist (B links to A). Its `ancestors` are the enclosing calls that claimed the resource too: a tool may call another
+tool, which then shares its parent's lock.
 """
 
 import asyncio
@@ -42,7 +44,10 @@ from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
 QueueKey = tuple[str, str]
-"""(resource name, id of the nearest parent with resources or ""). Other local waits use (target digest, scope)."""
+"""Names an in-process queue: (resource name, id of the nearest parent with resources or "").
+
+`admission.py` borrows these queues, under keys of its own, for calls that exclude each other by their arguments.
+"""
 
 NO_WAIT: Final = None
 """Pass as `deadline_s` for a non-blocking check."""
@@ -117,6 +122,8 @@ class Resources:
             self._queue_watches.pop(name).__exit__(None, None, None)
 
     # ---- cross-process queue -----------------------------------------------------------------------------------------
+    # The compare-and-set alone is safe, but all waiters would race whenever the resource becomes free. So they take
+    # tickets and go in order. A ticket costs log writes, so a call takes none if the resource is free and uncontended.
 
     def record_contention(self, name: str) -> None:
         self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENTION_WINDOW_S
@@ -128,7 +135,7 @@ class Resources:
         """Poll for other processes' tickets, and return whether there is contention. Only the first waiter may call."""
         if name not in self._queue_watches:
             self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
-        # The next log request will raise the error.
+        # Contention is only a hint. If the log has failed, the next request to it raises the error.
         with suppress(EpochfenceError):
             while (committed := poll_decision(self._queue_watches[name])) is not None:
                 if is_foreign_ticket(committed, self._waiter_id):
@@ -143,7 +150,14 @@ class Resources:
     async def wait_until_free(
         self, name: str, exempt_ids: Collection[str], deadline_s: float | None
     ) -> FreeResource | None:
-        """Wait out all holders but `exempt_ids`. Raise BusyError at the deadline, or return None with NO_WAIT."""
+        """Wait until nobody but `exempt_ids` holds the resource. That takes two conditions:
+
+        1. The newest claimant, and each parent that shares its lock, has released it (`_has_released`).
+        2. If the claimant is an undo, no process is still running it (`_is_undo_running`).
+
+        After any wait, both are checked again on the newest claim. Raise BusyError at the deadline. If `deadline_s` is
+        None (NO_WAIT), return None instead of waiting.
+        """
         claims = self._call_log.ledger(ledgers.resource_claims(name))
         while True:
             head = await claims.require_head(feature="resource=")
@@ -152,15 +166,13 @@ class Resources:
                 return FreeResource(name, head.count, last_writer=None)
             claim = newest.entry
             has_waited = False
-            # If the claimant is an undo, the original call's effect remains until the undo succeeds.
-            last_writer: CallRef | None = claim.undoes or claim.call
-            # The resource is held by the newest claimant and by those of its parents that claimed it too.
+            last_writer: CallRef | None = _get_writer(claim)
             for holder in (claim.call, *claim.position.ancestors):
                 if holder.call_id in exempt_ids or holder in self._succeeded:
                     continue
                 state = await self._call_log.fetch_state(holder.call_id)
                 if holder is claim.call and has_no_effect(state):
-                    last_writer = claim.position.previous
+                    last_writer = claim.position.previous  # it failed or was undone, so the next claim links past it
                 expiry_ms = 0 if is_settled(state) else await _read_claim_expiry_ms(holder, claims, head)
                 if await self._has_released(state, expiry_ms):
                     continue
@@ -177,6 +189,10 @@ class Resources:
             await self._wait_for_undo_lease(claim, deadline_s)
 
     async def _is_undo_running(self, claim: Claim) -> bool:
+        """Whether the claimant is an undo on which some process still has a lease.
+
+        The call's state does not show this: an operator can close a call while its undo function is still writing.
+        """
         if claim.undoes is None:
             return False
         lease = await self._call_log.ledger(ledgers.undo_leases(claim.call)).fetch_newest_entry()
@@ -191,10 +207,14 @@ class Resources:
             await asyncio.sleep(min(next(delays), remaining_s))
 
     async def _has_released(self, state: CallState | None, expiry_ms: float) -> bool:
-        """An escalated call holds its resources only while its requests can still land or its undo is being retried."""
+        """Whether a claimant in this state has released its resources.
+
+        A call that waits for an operator (`Escalated`) may not settle for days, so it releases them once it can no
+        longer write: its claim has expired (`_read_claim_expiry_ms`), or its undo was refused and is not being retried.
+        The same goes for an undone call (`Compensated`) that a late result has made unsettled again.
+        """
         if is_settled(state):
             return True
-        # Here `Compensated` is unsettled: it got a late result, which may need an operator too.
         if not isinstance(state, Escalated | Compensated):
             return False
         return self._call_log.now_ms() >= expiry_ms or await self._call_log.fetch_undo_refusal(state) is not None
@@ -214,7 +234,7 @@ class Resources:
     async def claim(self, run: Run, free_resources: Sequence[FreeResource]) -> dict[str, ClaimPosition] | None:
         """Claim the resources for an open call. Return its claim positions, or None if it lost a race."""
         ancestors = [] if run.parent is None else run.parent.chain
-        # Without an undo, an aborted call holds its resources only while its requests can still land.
+        # After `quiet_ms`, no request that the tool sent can still reach its backend. Only an undo could write later.
         free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
         positions = {}
         for resource in free_resources:
@@ -249,7 +269,11 @@ class Resources:
     async def _wait_until_undoable(
         self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
     ) -> FreeResource:
-        """Wait until the resource is free for an undo. Raise PersonNeeded if a later call may have changed it."""
+        """Wait until the resource is free and has no write later than `call`. Raise PersonNeeded if one remains.
+
+        A later writer's rollback may be under way, so wait once for its undo before refusing. `rollback.wait_limits`
+        explains why these waits cannot deadlock.
+        """
         exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
         awaited: list[CallRef] = []
         while True:
@@ -272,7 +296,7 @@ class Resources:
         """If the call is being rolled back, wait until its undo completes or is escalated."""
         async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
             async for state in states:
-                if not isinstance(state, Permit | Compensating):  # neither running (`Permit`) nor being undone
+                if not _is_running_or_undoing(state):
                     return
 
     async def wait_for_parents(self, call: CallRef, exempt_ids: Collection[str]) -> None:
@@ -286,7 +310,7 @@ class Resources:
                 continue
             async with aclosing(self._call_log.watch_states(parent.call_id)) as states:
                 async for state in states:
-                    if not isinstance(state, Permit | Compensating) or await self._has_undo_started(parent):
+                    if not _is_running_or_undoing(state) or await self._has_undo_started(parent):
                         break
 
     async def fetch_chain_resources(self, call: CallRef) -> set[str]:
@@ -306,12 +330,15 @@ class Resources:
         return names
 
     async def _has_undo_started(self, call: CallRef) -> bool:
-        lineage = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE_LABEL, str(call))
-        # An undo starts by closing the call's ledger of nested calls.
-        return await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
+        """Check whether the ledger of the call's nested calls is closed. An undo closes it before undoing anything."""
+        ledger_id = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE_LABEL, str(call))
+        return await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
 
     async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
-        """Return whether a parent on the resource succeeded or an operator kept it, and is not being rolled back."""
+        """Whether a parent that shares the lock leaves an effect: an operator kept it, or its success is not undone.
+
+        A parent may write after its nested call returns, without a new claim, so the links do not reveal that write.
+        """
         for parent in position.ancestors:
             state = await self._call_log.fetch_state(parent.call_id)
             if isinstance(state, Kept):
@@ -325,7 +352,7 @@ class Resources:
         """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
         for name, position in (await self.fetch_claim_positions(call)).items():
             claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
-            last_writer = None if claim is None else (claim.undoes or claim.call)
+            last_writer = None if claim is None else _get_writer(claim)
             is_nested_claim = claim is not None and call in claim.position.ancestors
             if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
                 return True
@@ -336,10 +363,11 @@ class Resources:
     async def _find_later_effect(
         self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, rollback_ids: Collection[str]
     ) -> _LaterEffect | None:
-        """Return the newest change that a later call may have made, or None. Expired calls count as changes.
+        """Return the newest change that a call after `call` may have made, or None.
 
-        Follow the claim links back from `writer` to `call` or its predecessor, ignoring `rollback_ids`, which are about
-        to be undone.
+        With claims A <- B <- C and `call` A, this checks C (`writer`) and then B. Reaching A's predecessor also ends
+        the search, because B links past A if A had no effect at the time. `rollback_ids` are skipped, since they are
+        about to be undone. An expired call or a broken link counts as a change, since nothing proves otherwise.
         """
         while writer not in (call, position.previous):
             if writer is None:
@@ -356,6 +384,15 @@ class Resources:
         """Return the call's claim positions by resource name. Empty if its tool has not started."""
         start = await self._call_log.ledger(ledgers.tool_start(call)).fetch_newest_entry()
         return {} if start is None else start.claims
+
+
+def _is_running_or_undoing(state: CallState | None) -> bool:
+    return isinstance(state, Permit | Compensating)
+
+
+def _get_writer(claim: Claim) -> CallRef:
+    """Return the call whose effect the claim stands for. Until an undo succeeds, that is the call which it undoes."""
+    return claim.undoes or claim.call
 
 
 async def _read_claim_expiry_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:

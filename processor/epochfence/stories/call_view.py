@@ -1,12 +1,21 @@
-"""`CallView` folds the processor's decisions about one tool call into the fields that `call_data.py` defines.
+"""Work out a tool call's user-facing state from the log, for commands, reports and alerts.
 
-For example, a booking opens (RUNNING), times out (BEING_UNDONE), and its undo sends an OK (UNDONE). An OK is the
-Compensation event that closes a call. An operator can send one too, as can the agent (`Closer.FENCE`) when it
-*finishes* the call with its late result. Both may keep the effect (KEPT). `Verdict.FENCE` is unrelated: it starts a new
-epoch. In field names, "answer" is the tool's result, "given up" is aborted, and `orphaned_effect` marks a rejected
-result that may have had an effect.
+The log holds the processor's *decision* on each event about a call. A timeout starts a new *epoch*, after which the
+results of older epochs are rejected. A rejected result can still matter to a user, as this booking shows:
 
-Every decision repeats the call's status and live epoch, so a view may start anywhere or skip decisions. Its state is
+    event                     verdict                  applied by            state afterwards
+    ToolCall                  OPEN                     _apply_opening        RUNNING
+    Timeout                   FENCE, dispatches undo   _apply_dispatch       BEING_UNDONE
+    Result SUCCESS, too late  REJECT                   _apply_result         BEING_UNDONE
+    Compensation OK           COMMIT                   _apply_compensation   UNDONE
+
+For each decision, `take` first updates the detail fields, which `CallData` declares, and then `state`. So the
+`_apply_*` methods still see the previous state.
+
+A tool can opt for *finishing*: after a timeout, the agent tries to obtain the result instead of running the undo. Such
+a call stays RUNNING, and ends as KEPT if that succeeds.
+
+Every decision repeats the call's status and current epoch, so a view may start anywhere or skip decisions. Its state is
 correct again after the next change, and only the details from the skipped decisions are missing.
 """
 
@@ -88,9 +97,9 @@ class CallView(CallData):
         self.tool = decision.tool or self.tool
         self.status = decision.status
         self.live_epoch = decision.live_epoch
-        self.unsettled = decision.unsettled  # an orphaned effect still awaits its undo
+        self.unsettled = decision.unsettled  # the effect of a rejected result still awaits its undo
         if decision.verdict is Verdict.COMMIT:
-            self.lost_arguments = self.has_arguments and decision.rules_version == 1  # version 1 drops them
+            self.lost_arguments = self.has_arguments and _has_legacy_rules(decision)
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
@@ -99,12 +108,16 @@ class CallView(CallData):
             self.take_tool_call(event)
 
     def _apply_timeout(self, decision: Decision) -> None:
-        # A cancellation or an operator's request for an undo stops finishing. A Timeout for a late result resumes it.
-        if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR) or resolutions.opens_operator_epoch(decision):
-            return
+        """Update `is_finishing`. Clients also send Timeouts to cancel a call or to request a new epoch."""
+        if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR):
+            return  # finishing continues past a deadline
+        if resolutions.opens_operator_epoch(decision):
+            return  # it only prepares for an operator's OK, which follows
+        # The agent requests an epoch to resume finishing when a late result arrives. Anyone else wants the undo.
         self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
+        """Record the processor's command to run the tool or its undo. The first undo marks the call as given up."""
         self.tool = dispatch.tool
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
@@ -121,17 +134,20 @@ class CallView(CallData):
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
-        if self.answer_source is None:  # no success was recovered by finishing
-            self.answer = self.answer or dispatch.evidence  # the newest payload that reported an effect
-        else:  # prefer the newer payload: the stored one may be an earlier attempt's error
-            self.answer = dispatch.evidence or self.answer
+        newest_result = dispatch.evidence
+        was_recovered_by_finishing = self.answer_source is not None
+        if was_recovered_by_finishing:
+            self.answer = newest_result or self.answer  # the stored one may be an earlier attempt's error
+        else:
+            self.answer = self.answer or newest_result
 
     # ---- tool results ------------------------------------------------------------------------------------------------
 
     def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
-        if decision.orphaned_effect and decision.status is Status.COMMITTED and decision.dispatch is None:
+        is_effect_after_commit = decision.orphaned_effect and decision.status is Status.COMMITTED
+        if is_effect_after_commit and decision.dispatch is None:
             self._apply_reported_effect(decision)
         if not self._adds_information(decision):
             return
@@ -156,26 +172,43 @@ class CallView(CallData):
         """Return whether this result should replace what is known about the tool's outcome."""
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
             return False
-        if result.verdict is not Verdict.REJECT or result.orphaned_effect:
+        if result.verdict is not Verdict.REJECT:
             return True
+        if result.orphaned_effect:
+            return True  # the result was rejected, but the tool may have changed something all the same
+        # Any other late result, such as a failure, is still better than having no definite outcome.
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
 
     def _apply_reported_effect(self, decision: Decision) -> None:
-        """Record an effect that was reported after the commit and got no undo."""
+        """Record an effect that the tool reported after the call was closed, and for which no undo was dispatched.
+
+        For example, a slow booking goes through after its undo has found nothing to cancel. Either the call has used up
+        its epochs, or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
+        """
         self.is_reported = True
-        if decision.unsettled:  # the call has run out of epochs for further undos
+        is_out_of_epochs = decision.unsettled
+        if is_out_of_epochs:
             return
         self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or decision.rules_version == 1  # must be undone by hand
+        self.is_only_flagged = self.lost_arguments or _has_legacy_rules(decision)  # must be undone by hand
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
             self.was_not_final = True  # the tool succeeded after its undo
 
     # ---- undo results ------------------------------------------------------------------------------------------------
+    # An aborted call is closed by a Compensation event with the outcome OK, which has three possible senders:
+    #
+    #     Closer.UNDO    the undo function, which has removed the effect
+    #     Closer.PERSON  an operator, who has removed the effect by hand or chosen to keep it
+    #     Closer.FENCE   the agent, which has finished the call and keeps the effect
+    #
+    # They can race. The processor accepts the first OK and rejects the second, but the second sender has still acted.
 
     def _is_redundant_ok(self, decision: Decision) -> bool:
-        """Return whether this is a rejected OK that should be ignored, so that the first of two operators wins.
+        """Return whether this is a rejected OK that should not change the view.
 
-        A rejected OK still counts if an undo ran for a kept call, or if an operator confirms an undo.
+        - An undo's OK matters if the call was kept, because the effect is now gone after all. It is ignored only if an
+          operator has already undone the call, whose name and note it would erase.
+        - An operator's OK is ignored, so that the first of two operators wins, unless it confirms the undo function's.
         """
         if decision.outcome is not Outcome.OK or decision.verdict is not Verdict.REJECT:
             return False
@@ -187,7 +220,7 @@ class CallView(CallData):
     def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
-            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # a second OK
+            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:
                 self._apply_ok(decision)
         elif is_accepted or decision.reason is Reason.STALE_EPOCH:
             self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
@@ -196,14 +229,19 @@ class CallView(CallData):
         resolution = parse_resolution(decision)
         self.resolved_by = resolution.operator_name or None
         self.note = resolution.note or None
-        may_override = resolution.closed_by is Closer.PERSON or self.state is State.KEPT
-        if decision.verdict is not Verdict.REJECT or (may_override and decision.epoch == decision.live_epoch):
+        is_accepted = decision.verdict is not Verdict.REJECT
+        confirms_undo = resolution.closed_by is Closer.PERSON
+        undoes_kept_effect = self.state is State.KEPT
+        if is_accepted or (decision.epoch == decision.live_epoch and (confirms_undo or undoes_kept_effect)):
             self.closed_by = resolution.closed_by
-        self.is_finishing = self.is_finishing and resolution.closed_by is Closer.FENCE
-        self.is_finished = resolution.closed_by is Closer.FENCE
+        is_sent_by_agent = resolution.closed_by is Closer.FENCE
+        self.is_finishing = self.is_finishing and is_sent_by_agent
+        self.is_finished = is_sent_by_agent
         self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
+        # SETTLE accepts an OK for a call that had already committed. It clears a reported effect only if its epoch
+        # began after the report, since an older undo may have run before the effect existed.
         is_after_report = self.reported_in_epoch is not None and decision.live_epoch > self.reported_in_epoch
-        if decision.verdict is Verdict.SETTLE and is_after_report:  # the OK closes the reported effect
+        if decision.verdict is Verdict.SETTLE and is_after_report:
             self.reported_in_epoch = None
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
@@ -273,3 +311,8 @@ def _describe_refusal(payload: bytes | None) -> str | None:
     if reason.kind is NoEffectKind.DUPLICATE:
         return reason_codes.sanitize_detail(f"it got the answer of {reason.text}")
     return reason_codes.sanitize_detail(reason.text)
+
+
+def _has_legacy_rules(decision: Decision) -> bool:
+    """Rules version 1 drops a call's arguments on commit, so it cannot dispatch an undo for a later effect."""
+    return decision.rules_version == 1

@@ -1,21 +1,22 @@
-"""Find what a model has missed about its tool calls.
+"""Find the tool calls, and the changes to them, that a model's chat history does not show.
 
-Before each model request, `MissedCallsReader` compares the chat history with the conversation's ledger (its append-only
-list of calls), starting at the *bookmark*, a cursor saved with the history. If `book(seat=12)` succeeded and the
-process crashed before saving the result, the call is *lost*, and is reported so that the model does not book again.
+Suppose `book(seat=12)` succeeds, and the process crashes before it saves the result. The call is *lost*: its effect
+exists, but the model does not know, and would book again. So each call is also recorded in the conversation's *ledger*,
+an append-only list in the log. A *bookmark*, saved with the history, says how much of that list the history covers.
 
-`Seen` is a logged call with its current state. `Unseen` groups those to report: `lost`, `ends` (completed since the
-model saw them pending), `taken_back` (rolled back) and `lost_and_undone`.
+Before each model request, a framework adapter runs `MissedCallsReader.read_for_history`:
 
-A request's `path` lists the model tool calls that enclose it; each sub-agent adds one. Its `tool_depth` is the path
-length at the innermost enclosing fenced tool, or 0 if there is none. Calls have three kinds of id: the log's `call_id`,
-the model's `tool_call_id`, which may repeat, and a *site id*, which tells such model calls apart.
+1. Read the ledger entries after the bookmark.
+2. `_fetch_stopped_ids` and `_fetch_denied_ids` find results in the history that are not the tool's real result.
+3. `_fetch_unseen` loads the calls for which `_HistoryMatcher` finds no real result, and those whose state has changed.
+4. `_assign_turns` separates calls made for the latest user message (the current *turn*) from earlier ones, so that an
+   old booking is not presented as the response to a new request.
+5. `_report` formats all this for the model, with the new bookmark.
 
-A *turn* is a user message and the work on it. It `is_unanswered` until the model first replies, and `is_declared` if
-the application supplied its id. `is_known(tool_call_id, tool)` checks whether the history has a result.
+Sub-agents, and applications without an adapter (`read_for_application`), need only steps 3 and 5.
 """
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import cache
@@ -37,6 +38,7 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import Calls
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversations import (
     Seen,
     Unseen,
@@ -52,7 +54,54 @@ from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.request_metadata import RequestView
 
-_IsModelCallMissing = Callable[[ledgers.CallRequested | RequestView], bool]
+_Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
+
+
+class _HistoryMatcher:
+    """Pairs ledger entries, oldest first, with the tool results in one agent's history.
+
+    `is_known(tool_call_id, tool)` looks for a result. Models may reuse a tool_call_id, so an adapter's `is_known` uses
+    up the result that it finds. One tool call by the model can cause several entries, so the finding is cached under
+    that call's `site_id`, which is unique.
+
+    An entry's `path` lists the model's tool calls that led to it. If the main agent calls `plan_trip`, whose sub-agent
+    calls `book`, the path is [plan_trip, book]. `parent_path` selects the agent: [] or [plan_trip].
+    """
+
+    def __init__(
+        self,
+        is_known: IsKnown,
+        parent_path: CallPath,
+        current_attempt_site_ids: Container[str] = (),
+        overridden_ids: Container[str] = (),
+    ) -> None:
+        self._is_known = is_known
+        self._parent_path = parent_path
+        self._current_attempt_site_ids = current_attempt_site_ids
+        """Calls by the sub-agents of a tool that is still running. No crash can have lost them."""
+        self._overridden_ids = overridden_ids
+        self._is_known_by_call: dict[str, bool] = {}
+        self._restored: set[str] = set()
+
+    def check_missing(self, entry: ledgers.CallRequested | RequestView) -> bool:
+        """Use up the entry's result in the history, if any. Return True if the history lacks its real result."""
+        path = entry.path
+        depth = len(self._parent_path)
+        if len(path) <= depth or path[:depth] != self._parent_path:
+            return False  # this agent's model did not cause the call
+        if entry.tool_depth > depth:
+            return False  # it was made inside another fenced tool, whose own result covers it
+        site_id, tool_call_id, name = path[depth]
+        model_call = site_id or entry.call_id
+        if model_call not in self._is_known_by_call:
+            # A call that was reported as lost before has been restored to the history under a generated id.
+            is_restored = any(self._is_known(new_id, name) for new_id in list_restored_ids(entry.call_id))
+            has_result = is_restored or self._is_known(tool_call_id, name)
+            self._is_known_by_call[model_call] = has_result or site_id in self._current_attempt_site_ids
+            if is_restored:
+                self._restored.add(model_call)
+        has_wrong_result = entry.call_id in self._overridden_ids and model_call not in self._restored
+        return has_wrong_result or not self._is_known_by_call[model_call]
 
 
 @dataclass(frozen=True)
@@ -67,23 +116,27 @@ class MissedCallsReader:
     async def read_for_application(
         self, conversation: str, bookmark: str | None, is_known: IsKnown, steps: StepOutcomes
     ) -> Missed:
-        """Implement `Fence.missed`, which also covers calls made in `fence.step`."""
+        """Implement `Fence.missed`, for an application that may call its tools itself, inside `with fence.step(...)`.
+
+        For those calls, `steps` tracks which results this process has returned to the application.
+        """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
-        is_model_call_missing = _make_is_missing(is_known, parent_path=[])
+        matcher = _HistoryMatcher(is_known, parent_path=[])
         has_result = None if is_known is assume_known else cache(is_known)  # None: the application gave no check
         bookmarked_ids = []
 
         def is_missing(entry: RequestView) -> bool | None:
             if not entry.is_step_call:
-                return is_model_call_missing(entry)
+                return matcher.check_missing(entry)
             lost = steps.is_lost(conversation, entry, has_result)  # None while its caller is still waiting
             if lost is not None:
                 bookmarked_ids.append(entry.call_id)
             return lost
 
         unseen = await self._fetch_unseen(conversation, bookmark, is_missing)
-        _report_undos(unseen, lambda logged: logged.request.is_step_call)
+        # A call in a step can count as lost although the application did pass its result to the model.
+        _reveal_undos(unseen, lambda logged: logged.request.is_step_call)
         missed = await self._report(conversation, unseen)
         steps.mark_bookmarked(conversation, bookmarked_ids)
         return missed
@@ -102,56 +155,87 @@ class MissedCallsReader:
         is_first_request: bool = False,
         bypassed: Container[str] = (),
     ) -> Missed:
-        """Return what an adapter's history is missing.
+        """Return what an adapter's history is missing. Without a `turn`, run only steps 3 and 5.
 
-        - `has_open_calls`: the history has tool calls without results.
-        - `answered_ids`, `get_results`: the tool_call_ids that have results, and an accessor for their content.
-        - `stopped`: the site ids of model calls whose caller was cancelled.
-        - `is_first_request`: this run has not called the model yet.
-        - `bypassed`: tool_call_ids whose new result may not come from the tool, such as a user's denial.
+        `has_open_calls` means that the history has tool calls without results, and `answered_ids` are the tool_call_ids
+        with results. `is_first_request` means that this agent run has not called the model yet. `get_results`,
+        `stopped` and `bypassed` are the inputs of step 2.
         """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
         if turn is None:
-            unseen = await self._fetch_unseen(conversation, bookmark, _make_is_missing(is_known, parent_path=[]))
+            matcher = _HistoryMatcher(is_known, parent_path=[])
+            unseen = await self._fetch_unseen(conversation, bookmark, matcher.check_missing)
             return await self._report(conversation, unseen)
 
-        # 1. Read the ledger entries that the history has not seen.
+        # 1. `head` is the ledger's current end. `start` is the history's bookmark, or else one recovered from the log.
         turn_log = TurnLog(self.runtime.log, self.agent, conversation, turn, bookmark)
         head, start = await turn_log.begin_reading(has_open_calls=has_open_calls)
-        if head is None:  # the log does not support ledgers
+        if head is None:  # no ledgers: the processor is held at an older rules version during an upgrade
             return Missed(start)
         entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, start, turn.run)
 
-        # 2. Match them to the history's results, ignoring results that the application overrode ("Stopped").
-        overridden: set[str] = set()
-        # Mid-turn, only cancelled calls can be overridden: all other results just came from the fence.
-        site_ids = None if turn.is_unanswered else stopped
-        if get_results and (requests := select_requests_to_check(entries, self.agent, get_results, site_ids)):
-            requests = await turn_log.receipts.filter_unfinished(requests, head)
-            overridden = await fetch_overridden_ids(self.runtime.log, requests, get_results)
-        denied: set[str] = set()
-        if get_results and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
-            denied = await fetch_overridden_ids(self.runtime.log, requests, get_results)
-        overridden |= denied
-        is_missing = _make_is_missing(is_known, parent_path=[], overridden=overridden)
-        # If `start` was recovered from the log, the history's results also include those of calls before it.
-        if start != bookmark and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
-            await self._consume_older_results(start, conversation, head, is_missing)
-        unseen = await self._fetch_unseen(conversation, start, is_missing, head, turn.run)
-        _report_undos(unseen, lambda lost: lost.call.call_id in overridden or turn_log.is_undone_since_stored(lost))
+        # 2. Find the calls whose result the application has overridden.
+        stopped_ids: set[str] = set()
+        denied_ids: set[str] = set()
+        if get_results:
+            # Once the model has replied in this turn, new results come straight from the fence, except for the calls
+            # whose caller was cancelled (`stopped`).
+            only_site_ids = None if turn.is_unanswered else stopped
+            stopped_ids = await self._fetch_stopped_ids(entries, get_results, only_site_ids, turn_log, head)
+            denied_ids = await self._fetch_denied_ids(entries, get_results, bypassed)
+        overridden_ids = stopped_ids | denied_ids
 
-        # 3. Work out which calls belong to earlier turns. A call that was denied mid-turn belongs to this one.
-        current_ids = () if turn.is_unanswered else denied
+        # 3. Compare the ledger with the history.
+        matcher = _HistoryMatcher(is_known, parent_path=[], overridden_ids=overridden_ids)
+        is_start_recovered = start != bookmark
+        if is_start_recovered and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
+            await self._consume_older_results(start, conversation, head, matcher)
+        unseen = await self._fetch_unseen(conversation, start, matcher.check_missing, head, turn.run)
+        _reveal_undos(unseen, lambda lost: lost.call.call_id in overridden_ids or turn_log.is_undone_since_stored(lost))
+
+        # 4. Assign the calls to turns. A call that was denied in the middle of this turn belongs to it.
+        current_ids = () if turn.is_unanswered else denied_ids
         earlier = await _assign_turns(unseen, turn_log, head, start, current_ids, has_bookmark=bookmark is not None)
-        missed = await self._report(conversation, unseen)
-        missed = _set_flags(missed, {logged.call.call_id for logged in earlier}, overridden)
 
-        # 4. If this turn is a retry, include the calls of its earlier attempts.
+        # 5. Report. If the application declares turn ids, a retried turn has the same id as its earlier attempts, so
+        # their successful calls can be included.
+        missed = await self._report(conversation, unseen)
+        missed = _mark_earlier_and_overridden(missed, {logged.call.call_id for logged in earlier}, overridden_ids)
         if is_first_request and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
             attempted_ids = await turn_log.fetch_earlier_attempt_ids(head)
             return replace(missed, of_earlier_tries=await self._fetch_successes(conversation, attempted_ids))
         return missed
+
+    async def _fetch_stopped_ids(
+        self,
+        entries: _Entries,
+        get_results: ResultGetter,
+        only_site_ids: Container[str] | None,
+        turn_log: TurnLog,
+        head: LedgerHead,
+    ) -> set[str]:
+        """Return the calls of unfinished turns whose result in the history (`get_results`) contradicts the log.
+
+        When a user presses Stop, the application may save "Stopped" as the result although the booking went through.
+        """
+        requests = select_requests_to_check(entries, self.agent, get_results, only_site_ids)
+        if not requests:
+            return set()
+        requests = await turn_log.receipts.filter_unfinished(requests, head)
+        return await fetch_overridden_ids(self.runtime.log, requests, get_results)
+
+    async def _fetch_denied_ids(
+        self, entries: _Entries, get_results: ResultGetter, bypassed: Container[str]
+    ) -> set[str]:
+        """Return the calls that the history shows as denied by the user, although another attempt of the turn ran them.
+
+        `bypassed` are the tool_call_ids whose new result may have been written without running the tool.
+        """
+        requests = find_bypassed_requests(entries, self.agent, bypassed)
+        if not requests:
+            return set()
+        return await fetch_overridden_ids(self.runtime.log, requests, get_results)
 
     async def _fetch_successes(self, conversation: str, call_ids: set[str]) -> list[MissedCall]:
         if not call_ids:
@@ -166,12 +250,12 @@ class MissedCallsReader:
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
-        is_missing = _make_is_missing(is_known, site.path, site.model_calls[-1].sub_agent_sites)
+        matcher = _HistoryMatcher(is_known, site.path, site.model_calls[-1].sub_agent_sites)
         run = site.exclusive_run
         head = None
         if run is not None and run.has_begun_in(self.runtime.log) and run.conversation == conversation:
             head = await run.check()  # raises if a newer agent run has taken over the conversation
-        unseen = await self._fetch_unseen(conversation, bookmark, is_missing, head)
+        unseen = await self._fetch_unseen(conversation, bookmark, matcher.check_missing, head)
         return await self._report(conversation, unseen, site.path)
 
     async def _fetch_unseen(
@@ -182,24 +266,35 @@ class MissedCallsReader:
         head: LedgerHead | None = None,
         run: ExclusiveRun | None = None,
     ) -> Unseen:
+        """Load what changed after the bookmark. If `is_missing` returns None, that entry is checked again next time.
+
+        The result has four lists of `Seen`, which is a logged call with its current state:
+
+            list             in the history   now
+            lost             missing          may have an effect
+            lost_and_undone  missing          rolled back
+            ends             pending          completed, or handed to an operator
+            taken_back       successful       rolled back, or being rolled back
+        """
         parent_run = None if self.site is None else self.site.parent_run
         return await self.runtime.unseen(
             conversation, bookmark, lambda fields: is_missing(RequestView(fields)), parent_run, head, run
         )
 
     async def _consume_older_results(
-        self, bookmark: str | None, conversation: str, head: LedgerHead, is_missing: _IsModelCallMissing
+        self, bookmark: str | None, conversation: str, head: LedgerHead, matcher: _HistoryMatcher
     ) -> None:
-        """Match calls before the bookmark first, so that a lost call with a reused id cannot claim their results.
+        """Let the calls before a recovered bookmark use up their results.
 
-        `is_missing` is called for its side effect: each match consumes one result.
+        A history without its own bookmark offers all its results for matching. If an old call and a lost one both have
+        the id "call_0", the lost one would otherwise match the old result and go unreported.
         """
         ledger = self.runtime.log.ledger(ledgers.conversation(conversation))
         seen_count = count_seen_entries(bookmark, head)
         records = drop_superseded_requests(await ledger.read_records(head), self.agent)
         for request in find_first_requests(records, self.agent):
             if request.number <= seen_count:
-                is_missing(request.entry)
+                matcher.check_missing(request.entry)
 
     async def _report(self, conversation: str, unseen: Unseen, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
@@ -213,7 +308,7 @@ class MissedCallsReader:
         completed = [logged for logged in unseen.ends if logged.call.call_id in updated_ids]
         in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
         await self.runtime.record_told(conversation, [*unseen.lost, *in_effect])
-        # A notice applies to every history, and a correction only to one that contains the call's tag (`mark`).
+        # A notice is always shown. A correction is shown only if the history has its mark, such as "(call 1a2b3c4d)".
         notices = [update.note for update in updates if update.audience is Audience.EVERY]
         corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notices, corrections, updates)
@@ -244,10 +339,11 @@ async def _assign_turns(
     *,
     has_bookmark: bool,
 ) -> list[Seen]:
-    """Return the calls of earlier turns, and adopt the other lost calls into the current turn if necessary.
+    """Return the calls that belong to earlier turns.
 
-    Turn ids decide where possible. Otherwise the *receipts* (text digests of finished turns) do, except for the calls
-    in `current_ids`. `start` is the bookmark that `unseen` was read from.
+    If the application supplies turn ids, comparing them is enough. Otherwise turns are recognized by their text: each
+    finished turn leaves a *receipt* in the log, with digests of its messages and its last bookmark. The calls in
+    `current_ids` are exempt from that inference. `start` is the bookmark that `unseen` was read from.
     """
     to_report = [*unseen.lost, *unseen.ends]
     with_turn_id = filter(turn_log.can_compare_ids, to_report)
@@ -256,17 +352,19 @@ async def _assign_turns(
         return earlier
 
     receipts = turn_log.receipts
+    # If this turn repeats one that finished but was never saved, that receipt covers calls which the history lacks.
     await receipts.revoke_lost_turn(start)
     finished_count = await receipts.count_finished_entries(head)
     # A summary or an edited reply may still mention calls from finished turns.
     if not has_bookmark:
-        _report_undos(unseen, lambda logged: logged.number <= finished_count)
+        _reveal_undos(unseen, lambda logged: logged.number <= finished_count)
     for logged in to_report:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_ids:
             continue
         has_older_bookmark = has_bookmark and logged in unseen.lost
         if receipts.is_from_earlier_turn(logged, finished_count, has_older_bookmark=has_older_bookmark):
             earlier.append(logged)
+    # Record the remaining lost calls as part of this turn, so that rolling it back includes them.
     await turn_log.adopt([logged.call.call_id for logged in unseen.lost if logged not in earlier])
     return earlier
 
@@ -278,48 +376,20 @@ def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
     return str(path[0].tool_call_id) if path else None
 
 
-def _report_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
-    """Report the undo of lost calls if the model may have learned of their success some other way."""
+def _reveal_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
+    """Select which lost and undone calls to report as rolled back.
+
+    Normally the model never saw such a call and nothing is left of it, so it needs no report. But if the model
+    `may_know` of the success, for example from the text of a saved reply, it must also learn of the undo.
+    """
     unseen.taken_back += filter(may_know, unseen.lost_and_undone)
     unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]
 
 
-def _set_flags(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
+def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
     def flag(call: MissedCall) -> MissedCall:
         return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
 
     # `news` are one-line updates on calls. `answered` is set if a call that the model saw pending has succeeded.
     updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
     return replace(missed, calls=list(map(flag, missed.calls)), news=updates)
-
-
-def _make_is_missing(
-    is_known: IsKnown, parent_path: CallPath, live_site_ids: Container[str] = (), overridden: Container[str] = ()
-) -> _IsModelCallMissing:
-    """Build a predicate: is this ledger entry missing from the history of the agent at `parent_path`?
-
-    - `is_known` consumes a result on each match, so it is consulted once per model call.
-    - Calls nested in a fenced tool are never lost, because that tool's result covers them.
-    - Nor are those in `live_site_ids`: this sub-agent or a sibling run by the same tool has them.
-    - An `overridden` call is lost despite having a result, unless it has been restored since.
-    """
-    depth = len(parent_path)
-    is_known_by_call: dict[str, bool] = {}
-    restored: set[str] = set()
-
-    def is_missing(entry: ledgers.CallRequested | RequestView) -> bool:
-        path = entry.path
-        if len(path) <= depth or path[:depth] != parent_path or entry.tool_depth > depth:
-            return False
-        site_id, tool_call_id, name = path[depth]
-        model_call = site_id or entry.call_id
-        if model_call not in is_known_by_call:
-            is_restored = any(is_known(new_id, name) for new_id in list_restored_ids(entry.call_id))
-            has_result = is_restored or is_known(tool_call_id, name)
-            is_known_by_call[model_call] = has_result or site_id in live_site_ids
-            if is_restored:
-                restored.add(model_call)
-        is_still_overridden = entry.call_id in overridden and model_call not in restored
-        return is_still_overridden or not is_known_by_call[model_call]
-
-    return is_missing

@@ -1,18 +1,20 @@
-"""Executes a rollback plan one step at a time, newest call first. A failing undo holds up the older calls.
+"""Undo a list of tool calls, newest first, as in a saga. A failing undo delays those of the older calls.
 
-An open call is aborted, which triggers its compensation. A successful call cannot be changed, so it gets a separate
-*undo call* with a deterministic id. That call is opened and immediately cancelled, which makes the processor dispatch a
-durable compensation that any replica can run.
+Suppose `book_flight` has succeeded and `book_hotel` is still running when the trip is rolled back. The undo functions
+are not called here, because a crash would lose them. Instead, whenever a call is aborted, the processor (the service
+that writes the log) dispatches a durable *compensation*, which any replica with the tool can run. So `book_hotel` is
+simply aborted. But a success is final, so `book_flight` gets a separate *undo call*, which is opened and immediately
+cancelled. The compensation of that call cancels the flight.
 
-Example: `book_flight` has succeeded and `book_hotel` is still running. The rollback aborts `book_hotel` and waits for
-its compensation. It then opens and cancels an undo call for `book_flight`, whose compensation cancels the flight.
+`execute_plan` loads one step per call, and for each in turn:
 
-A parent's compensation plans the rollback of its own nested calls. Undoing one call therefore only stores that call's
-undo, and everything that follows from it survives a crash.
+1. `_execute_step` reloads the call, and aborts it if it is still running.
+2. `_request_undo` opens the undo call (`_open_undo`) if the call had succeeded (`Committed`).
+3. `_wait_for_undo` waits for the compensation. It returns a `Blocker`, the reason, if the call cannot be undone.
 
-A *keyed* call is shared by the parents that *hold* it, and is undone with its last holder. A *lineage* is the id of the
-ledger (a list in the log) of a parent's nested calls. A *blocker* is the reason why a call is not undone. `TakenBack`
-is the rollback report. Among call states, `Permit` means running, `Committed` succeeded, and `Cancelled` never opened.
+`rollbacks.py` calls `execute_plan` for a whole rollback, and the runtime calls `undo` for a single call. If a tool has
+called other tools, its compensation calls `roll_back_nested_calls`. So once a parent's undo is stored, those of its
+nested calls survive a crash too.
 """
 
 import asyncio
@@ -77,7 +79,7 @@ class SuccessfulCall(NamedTuple):
 
 
 class NestedRollbackResult(NamedTuple):
-    """`error` is set if a nested call was not undone, unless that is only because another call holds it."""
+    """`error` is set if a nested call was not undone, unless that is only because another parent still uses it."""
 
     is_empty: bool
     error: PersonNeeded | None
@@ -91,10 +93,11 @@ class _PlanExecution:
     parent: RollbackParent | None = None
     """The call whose nested calls are being rolled back."""
     wait_limits_s: dict[str, float] = field(default_factory=dict)
+    """By call_id: how long to wait for an undo that could deadlock with `parent`. Other waits have no limit."""
     notified_until_s: dict[str, float] = field(default_factory=dict)
     """By call_id: when the notification to its conversations expires."""
     blocked_parents: set[str | None] = field(default_factory=set)
-    """The lineages of parents with a nested call that was not undone."""
+    """Parents with a nested call that was not undone. A plan names a parent by `lineage`, the id of its call list."""
     unavailable_tools: set[str] = field(default_factory=set)
 
 
@@ -115,49 +118,272 @@ class RollbackExecutor:
         self._targets_by_undo_id: dict[str, SuccessfulCall] = {}
         """Cached while this process waits for the undo."""
 
-    # ---- hooks for running calls and compensations -------------------------------------------------------------------
+    # ---- executing a plan --------------------------------------------------------------------------------------------
+
+    async def roll_back_nested_calls(
+        self, parent: RollbackParent, local_call_ids: Sequence[str], *, retry_refused: bool = True
+    ) -> NestedRollbackResult:
+        """Prevent `parent` from making more nested calls, and roll back the existing ones.
+
+        They are read from the parent's *ledger*, an append-only list in the log. A processor held at an older rules
+        version during an upgrade has no ledgers. Then `local_call_ids`, the calls seen by this process, are used.
+        """
+        lineage = to_label(parent.lineage)
+        scope = RollbackScope(ScopeKind.NESTED_CALLS, lineage)
+        loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
+        step_results = await self.execute_plan(loader, parent._replace(lineage=lineage), retry_refused=retry_refused)
+        return NestedRollbackResult(not loader.inputs.nested_calls[lineage], _build_parent_error(lineage, step_results))
+
+    async def execute_plan(
+        self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_refused: bool = True
+    ) -> list[tuple[UndoStep, UndoResult]]:
+        """Load a plan and execute its steps, retrying while the log is unavailable."""
+        steps = await retry(loader.load_steps)
+        if not steps:
+            return []
+        await retry(partial(self._abort_retrying_calls, steps))
+        # A failing undo can stall the plan for days. What the remaining steps need must not expire meanwhile.
+        await retry(partial(loader.retention.renew, loader.inputs))
+        renewal_task = asyncio.create_task(loader.retention.renew_periodically(loader.inputs))
+        execution = _PlanExecution(loader, retry_refused=retry_refused, parent=parent)
+        step_results = []
+        try:
+            if parent is None:
+                await retry(partial(self._wait_for_running_parents, steps, loader.scope.requester_ids))
+            else:
+                execution.wait_limits_s = await retry(partial(self._read_wait_limits_s, parent, steps))
+            for index, step in enumerate(steps):
+                if index % _NOTIFY_BATCH_SIZE == 0:
+                    await retry(partial(self._notify_batch, steps[index : index + _NOTIFY_BATCH_SIZE], execution))
+                result = await retry(partial(self._execute_step, step, execution))
+                if result is None:
+                    continue
+                step_results.append((step, result))
+                if _is_failure(result):
+                    execution.blocked_parents.add(step.parent_lineage)
+        finally:
+            await cancel_and_wait([renewal_task])
+        return step_results
+
+    async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
+        """Wait for running parents that locked the same resource as a step, whose undo could overwrite their writes.
+
+        Parents that requested this rollback or are part of it are exempt.
+        """
+        to_undo = _select_calls_to_undo(steps)
+        exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
+        nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
+        if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
+            with_resources = [to_call_ref(loaded.state) for loaded in nested if _locks_resources(loaded.call)]
+            await run_in_batches(with_resources, lambda ref: self._resources.wait_for_parents(ref, exempt_ids))
+
+    async def _read_wait_limits_s(self, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
+        """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O.
+
+        An undo waits for later calls that locked the same resource. If the plan includes a call older than `parent`,
+        such as one whose result it reused, that undo may wait for `parent`, which must not wait forever in turn.
+        """
+        older = find_possibly_older_calls(parent, steps)
+        if not older:
+            return {}
+        locked_resources = await self._resources.fetch_chain_resources(parent.ref)
+        if not locked_resources:
+            return {}
+        refs = [to_call_ref(loaded.state) for loaded in older]
+        claims = {ref.call_id: await self._resources.fetch_claim_positions(ref) for ref in refs}
+        return compute_wait_limits_s(parent, steps, locked_resources, claims)
+
+    async def _abort_retrying_calls(self, steps: Sequence[UndoStep]) -> None:
+        """Abort all `in_doubt="finish"` calls up front, so that none is retried while it waits to be undone."""
+        finishing = [loaded for loaded in _select_calls_to_undo(steps) if is_finishing(loaded.call.labels)]
+        await run_in_batches(finishing, lambda loaded: abort_call(self._call_log, loaded.state, loaded.call))
+
+    # ---- executing a step --------------------------------------------------------------------------------------------
+
+    async def _execute_step(self, step: UndoStep, execution: _PlanExecution) -> UndoResult | None:
+        """Undo one call, and return its entry for the report:
+
+        - None if the call never had an effect, so the report omits it;
+        - a result with a blocker if the call cannot be undone;
+        - a result without one if it is undone, or if its undo is stored and `execution` says not to wait any longer.
+        """
+        call_id = step.listed.call_id
+        if step.loaded is None:  # the call has expired
+            return UndoResult(call_id, step.listed.tool, step.blocker)
+        tool = step.loaded.call.tool
+        if step.blocker is not None:
+            return UndoResult(call_id, tool, step.blocker)
+        for tracked_id in (call_id, to_undo_id(call_id)):
+            self._open_calls.follow(tracked_id)  # so that background recovery does not time it out
+        try:
+            return await self._abort_and_undo(step, step.loaded, execution)
+        finally:
+            self._targets_by_undo_id.pop(to_undo_id(call_id), None)
+            for tracked_id in (call_id, to_undo_id(call_id)):
+                self._open_calls.unfollow(tracked_id)
+
+    async def _abort_and_undo(
+        self, step: UndoStep, planned: LoadedCall, execution: _PlanExecution
+    ) -> UndoResult | None:
+        """Act on the call's current state, which may differ from `planned` because the earlier steps took time."""
+        call_id = step.listed.call_id
+        tool = planned.call.tool
+        current = await self._refresh_call(planned, execution.loader)
+        if current is MissingCall.EXPIRED:
+            return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
+        if current is MissingCall.NO_EFFECT:
+            was_undone_meanwhile = isinstance(planned.state, Committed | Compensating | Escalated)
+            return UndoResult(call_id, tool) if was_undone_meanwhile else None
+        if current.is_suspended:
+            return None  # the tool only asked for user input
+
+        # The abort races the tool's result, so the call can still turn out to have succeeded or failed.
+        state = await abort_call(self._call_log, current.state, current.call)
+        if isinstance(state, Compensating | Escalated):
+            await execution.loader.retention.record_aborted(call_id, step.parent_lineage)
+        if isinstance(state, Failed | Cancelled) and has_no_effect(state):
+            return None
+        assert not isinstance(state, Cancelled)
+        blocker = await self._request_undo(step._replace(loaded=LoadedCall(state, current.call)), execution)
+        return UndoResult(call_id, tool, blocker)
+
+    async def _refresh_call(self, loaded: LoadedCall, loader: PlanLoader) -> LoadedCall | MissingCall:
+        """Reload the call, unless it succeeded and is too recent to have expired."""
+        if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
+            return loaded
+        return await loader.read_call(CallListing(loaded.call.call_id))
+
+    async def _request_undo(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
+        """Make sure that the call has a compensation, and wait for it. Return the blocker, if any.
+
+        The first case that applies decides how long to wait:
+
+            `execution.wait` is False    not at all
+            the wait could deadlock      up to its limit, after which the undo continues in the background
+            this process lacks the tool  up to _PICKUP_TIMEOUT_S for another process to start it, and then as below
+            otherwise                    until the call is undone or blocked
+        """
+        assert step.loaded is not None
+        loaded = step.loaded
+        if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
+            return Blocker(NotUndoneReason.NO_UNDO)
+        limit_s = execution.wait_limits_s.get(loaded.call.call_id, math.inf)
+        could_deadlock = limit_s < math.inf
+        if could_deadlock:
+            # The next undo may start before this one ends, which an audit must not report as a wrong order.
+            step = step._replace(group=plan.UNORDERED)
+        with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
+            undo_state: CallState = loaded.state  # an aborted call is already being compensated
+            if isinstance(loaded.state, Committed):
+                try:
+                    undo_state = await self._open_undo(step, loaded.state, execution, history)
+                except _ReusedIdError:
+                    return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
+            if isinstance(undo_state, Escalated) and await self._should_retry_undo(loaded, undo_state, execution):
+                await self._retry_undo(undo_state)
+
+            if not execution.wait:
+                return None
+            if could_deadlock:
+                until_s = asyncio.get_running_loop().time() + limit_s
+                return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id, until_s), loaded.call)
+            if not self._has_tool(loaded.call.tool) and not await self._wait_for_pickup(undo_state, loaded, execution):
+                await self._escalate(undo_state.call_id, loaded.call.tool)
+                return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
+            if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
+                # `history` already follows the undo call, which saves a query.
+                return await self._wait_for_undo(self._call_log.watch_changes(history), loaded.call)
+        return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded.call)
+
+    async def _open_undo(
+        self, step: UndoStep, success: Committed, execution: _PlanExecution, history: CallHistory
+    ) -> CallState:
+        """Open and cancel the undo call for a successful call, and return its state.
+
+        The undo call's id is derived from the call's, so a retry or a second process reaches the same undo call.
+        """
+        assert step.loaded is not None
+        call_log, loader, call = self._call_log, execution.loader, step.loaded.call
+        needs_notification = asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0)
+        if needs_notification:
+            await self._notify_conversations(call, execution)
+        undo = _build_undo_call(call, success, step.order)
+        # The compensation can skip looking for nested calls if the plan found none and none can be added. Planning
+        # closes the list against additions, except for ONE_CALL, which is only previewed.
+        is_list_final = call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
+        is_leaf = is_list_final and loader.inputs.nested_calls.get(step.loaded.lineage) == []
+        self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
+        state = await self.open_without_runner(undo, history)
+        if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
+            raise _ReusedIdError(undo.call_id)
+        if not call_log.expires_by_time:
+            return await self.cancel(state, history)
+        # The undo call will expire. Without a longer-lived marker, a later rollback could undo the success again.
+        state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
+        return state
+
+    async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
+        """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
+        terms = Terms()  # the default call options
+        call = replace(
+            call,
+            event_id=new_id(),
+            runner=NO_RUNNER,
+            source=self._call_log.source,
+            occurred_at_ms=self._call_log.connection.now_ms(),
+            policy=terms.policy,
+            orphans=terms.orphans,
+            max_epochs=terms.max_epochs,
+        )
+        try:
+            return require_known(await history.submit(call, self._call_log.answer_timeout_ms))
+        except CallConflictError:
+            raise _ReusedIdError(call.call_id) from None
+
+    async def cancel(self, state: CallState, history: CallHistory) -> CallState:
+        """Cancel a call opened by `open_without_runner`, unless another process already has."""
+        return await self._send_timeout(state, Cause.CANCELLED, history) if isinstance(state, Permit) else state
+
+    async def _send_timeout(self, state: OpenedState, cause: Cause, history: CallHistory) -> CallState:
+        """End the call's current attempt (epoch), and return the resulting state."""
+        now_ms = self._call_log.connection.now_ms()
+        event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._call_log.source, now_ms)
+        return require_known(await history.submit(event, self._call_log.answer_timeout_ms))
+
+    async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
+        """Follow a compensation's `states`. Return its blocker, or None once it succeeds or `states` ends.
+
+        Escalation to an operator does not end the wait by itself, since an undo that merely fails may yet succeed.
+        """
+        async with aclosing(states):
+            async for state in states:
+                if state is None:
+                    return Blocker(NotUndoneReason.EXPIRED)
+                if isinstance(state, Cancelled) or has_no_effect(state):
+                    return None
+                if isinstance(state, Kept):
+                    return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+                has_late_effect = getattr(state, "unsettled", False)
+                if isinstance(state, Escalated) or has_late_effect:
+                    if (refusal := await self._call_log.fetch_undo_refusal(state)) is not None:
+                        return Blocker(NotUndoneReason.REFUSED, refusal)
+                    if has_no_undo(call):
+                        return Blocker(NotUndoneReason.NO_UNDO)
+        return None  # `states` timed out, and the undo continues in the background
+
+    # ---- single and shared calls -------------------------------------------------------------------------------------
 
     async def acquire_hold(self, success: Committed, conversation: str | None, parent: Run | None) -> bool:
-        """Record the reuse of a keyed call. Return whether its result may be used, in which case `parent` holds it."""
+        """Record that `parent` reuses the result of a call. Return False if a rollback has made that result unusable.
+
+        Requests with the same business key share one *keyed* call: two trips may need the same `buy_visa`. Each parent
+        *holds* the call, as in reference counting, and the call is undone when the last hold is released.
+        """
         holds = await holding.record_reuse(self._call_log, success, conversation, parent)
         if holds.is_undo_forced and await self._call_log.fetch_with_undo(success) == (success, None):
             # Someone overrode the holds to undo this call, but it has no undo call: that process may have died.
             await self.undo(success.call_id, wait=False)
         return not holds.is_withheld
-
-    async def record_nested_outcome(self, parent: Run, tool: str, state: CallState) -> None:
-        """Record a nested call's outcome in its parent's ledger, so that an undo can find it after it expires."""
-        await record_nested_outcome(self._call_log, parent, tool, state)
-
-    async def find_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
-        """Return the successful call that an undo call rolls back, or None if it is no longer in the log.
-
-        Also return None if a new call has reused its id. Both have the same idempotency key, so the undo could remove
-        the new call's effect.
-        """
-        success = self._targets_by_undo_id.get(undo.call_id) or await self._read_undo_target(undo)
-        if success is None or self._call_log.is_within_retention(success.call.occurred_at_ms):
-            return success
-        current = await self._call_log.fetch_state(success.call.call_id)
-        if current is None or isinstance(current, Cancelled) or current.incarnation == success.state.incarnation:
-            return success
-        return None
-
-    async def _read_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
-        with suppress(LogError):
-            labels = (await self._call_log.fetch_tool_call(*undo)).labels
-            call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
-            seq = relations.parse_success_seq(labels)
-            if seq is None:  # the label that locates the successful decision is optional
-                state = await self._call_log.fetch_state(call_id)
-            else:
-                state = await self._call_log.fetch_state_at(call_id, seq)
-            order = relations.parse_undo_order(labels)
-            if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
-                return SuccessfulCall(state, await self._call_log.fetch_tool_call(call_id, state.incarnation))
-        return None
-
-    # ---- rollback entry points ---------------------------------------------------------------------------------------
 
     async def find_latest_run_id(self, call_id: str) -> str:
         """Return the call_id of the latest run. A call that failed without an effect may rerun under a derived id."""
@@ -205,7 +431,7 @@ class RollbackExecutor:
         blocker = await self._wait_for_undo(self._call_log.watch_states(call.call_id), call)
         nested = self._preview_nested_calls(LoadedCall(aborted, call))
         transaction = RollbackParent(to_call_ref(aborted), nested.scope.group, is_resumed=False)
-        # These undos may need a resource that the enclosing tool holds, so waiting for them could deadlock.
+        # These undos may need a resource that the enclosing tool has locked, so waiting for them could deadlock.
         may_be_blocked = await self._read_wait_limits_s(transaction, await nested.load_steps())
         released = await self._finish_released_calls(nested, excluded_ids=may_be_blocked)
         retained = plan.find_retained_shared_calls(await nested.load_steps(), nested.inputs)
@@ -235,211 +461,39 @@ class RollbackExecutor:
         undo = await self._call_log.fetch_state(to_undo_id(step.listed.call_id))
         return undo is not None and (step.parent_lineage is None or isinstance(undo, Compensating))
 
-    async def roll_back_nested_calls(
-        self, parent: RollbackParent, local_call_ids: Sequence[str], *, retry_refused: bool = True
-    ) -> NestedRollbackResult:
-        """Prevent `parent` from making more nested calls, and roll back the existing ones.
+    # ---- hooks for running calls and compensations -------------------------------------------------------------------
 
-        `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
+    async def record_nested_outcome(self, parent: Run, tool: str, state: CallState) -> None:
+        """Record a nested call's outcome with its parent, so that an undo can find it after the call expires."""
+        await record_nested_outcome(self._call_log, parent, tool, state)
+
+    async def find_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
+        """Return the successful call that an undo call rolls back, or None if it is no longer in the log.
+
+        Also return None if a new call has reused its id. Both have the same idempotency key, so the undo could remove
+        the new call's effect.
         """
-        lineage = to_label(parent.lineage)
-        scope = RollbackScope(ScopeKind.NESTED_CALLS, lineage)
-        loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
-        step_results = await self.execute_plan(loader, parent._replace(lineage=lineage), retry_refused=retry_refused)
-        return NestedRollbackResult(not loader.inputs.nested_calls[lineage], _build_parent_error(lineage, step_results))
+        success = self._targets_by_undo_id.get(undo.call_id) or await self._read_undo_target(undo)
+        if success is None or self._call_log.is_within_retention(success.call.occurred_at_ms):
+            return success
+        current = await self._call_log.fetch_state(success.call.call_id)
+        if current is None or isinstance(current, Cancelled) or current.incarnation == success.state.incarnation:
+            return success
+        return None
 
-    async def execute_plan(
-        self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_refused: bool = True
-    ) -> list[tuple[UndoStep, UndoResult]]:
-        """Load a plan and execute its steps, retrying while the log is unavailable."""
-        steps = await retry(loader.load_steps)
-        if not steps:
-            return []
-        await retry(partial(self._abort_finishing_calls, steps))
-        await retry(partial(loader.retention.renew, loader.inputs))
-        renewal_task = asyncio.create_task(loader.retention.renew_periodically(loader.inputs))
-        execution = _PlanExecution(loader, retry_refused=retry_refused, parent=parent)
-        step_results = []
-        try:
-            if parent is None:
-                await retry(partial(self._wait_for_running_parents, steps, loader.scope.requester_ids))
+    async def _read_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
+        with suppress(LogError):
+            labels = (await self._call_log.fetch_tool_call(*undo)).labels
+            call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
+            seq = relations.parse_success_seq(labels)
+            if seq is None:  # the label that locates the successful decision is optional
+                state = await self._call_log.fetch_state(call_id)
             else:
-                execution.wait_limits_s = await retry(partial(self._read_wait_limits_s, parent, steps))
-            for index, step in enumerate(steps):
-                if index % _NOTIFY_BATCH_SIZE == 0:
-                    await retry(partial(self._notify_batch, steps[index : index + _NOTIFY_BATCH_SIZE], execution))
-                result = await retry(partial(self._execute_step, step, execution))
-                if result is None:
-                    continue
-                step_results.append((step, result))
-                if _is_failure(result):
-                    execution.blocked_parents.add(step.parent_lineage)
-        finally:
-            await cancel_and_wait([renewal_task])
-        return step_results
-
-    async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
-        """Wait for running parents that share a resource, unless they requested this rollback or are part of it."""
-        to_undo = _select_calls_to_undo(steps)
-        exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
-        nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
-        if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
-            with_resources = [to_call_ref(loaded.state) for loaded in nested if CLAIMS_LABEL in loaded.call.labels]
-            await run_in_batches(with_resources, lambda ref: self._resources.wait_for_parents(ref, exempt_ids))
-
-    async def _read_wait_limits_s(self, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
-        """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O."""
-        older = find_possibly_older_calls(parent, steps)
-        if not older:
-            return {}
-        held_resources = await self._resources.fetch_chain_resources(parent.ref)
-        if not held_resources:
-            return {}
-        refs = [to_call_ref(loaded.state) for loaded in older]
-        claims = {ref.call_id: await self._resources.fetch_claim_positions(ref) for ref in refs}
-        return compute_wait_limits_s(parent, steps, held_resources, claims)
-
-    async def _abort_finishing_calls(self, steps: Sequence[UndoStep]) -> None:
-        """Abort all `in_doubt="finish"` calls up front, so that none is retried while it waits to be undone."""
-        finishing = [loaded for loaded in _select_calls_to_undo(steps) if is_finishing(loaded.call.labels)]
-        await run_in_batches(finishing, lambda loaded: abort_call(self._call_log, loaded.state, loaded.call))
-
-    # ---- executing a step --------------------------------------------------------------------------------------------
-
-    async def _execute_step(self, step: UndoStep, execution: _PlanExecution) -> UndoResult | None:
-        """Undo one call, waiting until it is undone or needs an operator. Return None if it never had an effect."""
-        call_id = step.listed.call_id
-        if step.loaded is None:  # the call has expired
-            return UndoResult(call_id, step.listed.tool, step.blocker)
-        tool = step.loaded.call.tool
-        if step.blocker is not None:
-            return UndoResult(call_id, tool, step.blocker)
-        for tracked_id in (call_id, to_undo_id(call_id)):
-            self._open_calls.follow(tracked_id)  # so that background recovery does not time it out
-        try:
-            loaded = await self._refresh_call(step.loaded, execution.loader)
-            if loaded is MissingCall.EXPIRED:
-                return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
-            if loaded is MissingCall.NO_EFFECT and isinstance(step.loaded.state, Committed | Compensating | Escalated):
-                return UndoResult(call_id, tool)  # it has been undone since the plan was loaded
-            if loaded is MissingCall.NO_EFFECT or loaded.is_suspended:  # suspended: it only asked for user input
-                return None
-            state = await abort_call(self._call_log, loaded.state, loaded.call)
-            if isinstance(state, Compensating | Escalated):
-                await execution.loader.retention.record_aborted(call_id, step.parent_lineage)
-            if isinstance(state, Failed | Cancelled) and has_no_effect(state):
-                return None
-            assert not isinstance(state, Cancelled)
-            blocker = await self._request_undo(step._replace(loaded=LoadedCall(state, loaded.call)), execution)
-            return UndoResult(call_id, tool, blocker)
-        finally:
-            self._targets_by_undo_id.pop(to_undo_id(call_id), None)
-            for tracked_id in (call_id, to_undo_id(call_id)):
-                self._open_calls.unfollow(tracked_id)
-
-    async def _refresh_call(self, loaded: LoadedCall, loader: PlanLoader) -> LoadedCall | MissingCall:
-        """Reload the call, unless it succeeded and is too recent to have expired."""
-        if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
-            return loaded
-        return await loader.read_call(CallListing(loaded.call.call_id))
-
-    async def _request_undo(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
-        """Request a call's undo, and wait for it if `execution.wait` is set. Return the blocker, if any."""
-        assert step.loaded is not None
-        loaded = step.loaded
-        if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
-            return Blocker(NotUndoneReason.NO_UNDO)
-        limit_s = execution.wait_limits_s.get(loaded.call.call_id, math.inf)
-        if limit_s < math.inf:
-            step = step._replace(group=plan.UNORDERED)  # the next undo may start before this one ends
-        with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
-            undo_state: CallState = loaded.state  # an aborted call is already being compensated
-            if isinstance(loaded.state, Committed):
-                try:
-                    undo_state = await self._open_undo(step, loaded.state, execution, history)
-                except _ReusedIdError:
-                    return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
-            if isinstance(undo_state, Escalated) and await self._should_retry_undo(loaded, undo_state, execution):
-                await self._retry_undo(undo_state)
-            if not execution.wait:
-                return None
-            if limit_s < math.inf:
-                until_s = asyncio.get_running_loop().time() + limit_s
-                return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id, until_s), loaded.call)
-            if not self._has_tool(loaded.call.tool) and not await self._wait_for_pickup(undo_state, loaded, execution):
-                await self._escalate(undo_state.call_id, loaded.call.tool)
-                return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
-            if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
-                # `history` already follows the undo call, which saves a query.
-                return await self._wait_for_undo(self._call_log.watch_changes(history), loaded.call)
-        return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded.call)
-
-    async def _open_undo(
-        self, step: UndoStep, success: Committed, execution: _PlanExecution, history: CallHistory
-    ) -> CallState:
-        """Open and cancel the undo call for a successful call, and return its state."""
-        assert step.loaded is not None
-        call_log, loader, call = self._call_log, execution.loader, step.loaded.call
-        if asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0):
-            await self._notify_conversations(call, execution)
-        undo = _build_undo_call(call, success, step.order)
-        # An empty list of nested calls is final only if its ledger is closed, and a ONE_CALL plan closes none.
-        is_list_final = call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
-        is_leaf = is_list_final and loader.inputs.nested_calls.get(step.loaded.lineage) == []
-        self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
-        state = await self.open_without_runner(undo, history)
-        if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
-            raise _ReusedIdError(undo.call_id)
-        if not call_log.expires_by_time:  # otherwise leave a marker that outlives the undo call
-            return await self.cancel(state, history)
-        state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
-        return state
-
-    async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
-        """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
-        terms = Terms()  # the default call options
-        call = replace(
-            call,
-            event_id=new_id(),
-            runner=NO_RUNNER,
-            source=self._call_log.source,
-            occurred_at_ms=self._call_log.connection.now_ms(),
-            policy=terms.policy,
-            orphans=terms.orphans,
-            max_epochs=terms.max_epochs,
-        )
-        try:
-            return require_known(await history.submit(call, self._call_log.answer_timeout_ms))
-        except CallConflictError:
-            raise _ReusedIdError(call.call_id) from None
-
-    async def cancel(self, state: CallState, history: CallHistory) -> CallState:
-        """Cancel a call opened by `open_without_runner`, unless another process already has."""
-        return await self._fence(state, Cause.CANCELLED, history) if isinstance(state, Permit) else state
-
-    async def _fence(self, state: OpenedState, cause: Cause, history: CallHistory) -> CallState:
-        """Send a Timeout for the call's current epoch and return the resulting state."""
-        now_ms = self._call_log.connection.now_ms()
-        fence = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._call_log.source, now_ms)
-        return require_known(await history.submit(fence, self._call_log.answer_timeout_ms))
-
-    async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
-        """Follow a compensation's `states` and return its blocker, if any."""
-        async with aclosing(states):
-            async for state in states:
-                if state is None:
-                    return Blocker(NotUndoneReason.EXPIRED)
-                if isinstance(state, Cancelled) or has_no_effect(state):
-                    return None
-                if isinstance(state, Kept):
-                    return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
-                # Unsettled: a late effect is left.
-                if isinstance(state, Escalated) or getattr(state, "unsettled", False):
-                    if (refusal := await self._call_log.fetch_undo_refusal(state)) is not None:
-                        return Blocker(NotUndoneReason.REFUSED, refusal)
-                    if has_no_undo(call):
-                        return Blocker(NotUndoneReason.NO_UNDO)
-        return None  # `states` timed out, and the undo continues in the background
+                state = await self._call_log.fetch_state_at(call_id, seq)
+            order = relations.parse_undo_order(labels)
+            if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
+                return SuccessfulCall(state, await self._call_log.fetch_tool_call(call_id, state.incarnation))
+        return None
 
     # ---- notifying conversations -------------------------------------------------------------------------------------
 
@@ -468,15 +522,23 @@ class RollbackExecutor:
     # ---- escalated undos ---------------------------------------------------------------------------------------------
 
     async def _should_retry_undo(self, loaded: LoadedCall, undo: Escalated, execution: _PlanExecution) -> bool:
-        """Whether the escalation's cause may be resolved. Retrying blindly could raise a new alert for each failure."""
+        """Whether to dispatch an undo again that was escalated to an operator.
+
+        Each failure could raise a new alert, so retry only if the cause may be gone. The lease, which a process takes
+        when it starts the undo, shows the cause:
+
+        - No lease: no process had the tool. This one has it, so retry if the tool has an undo.
+        - A lease without a refusal: the undo function failed. Nothing here changes that.
+        - A refusal: retry, unless a nested call is still not undone or a later write is still in the way.
+        """
         if isinstance(undo, Kept) or not execution.retry_refused or not self._has_tool(loaded.call.tool):
             return False
         lease = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
-        if lease is None:  # a process takes a lease when it starts the undo
-            return not has_no_undo(loaded.call)  # no process had the tool
+        if lease is None:
+            return not has_no_undo(loaded.call)
         if lease.refusal_reason is None or loaded.lineage in execution.blocked_parents:
             return False
-        if CLAIMS_LABEL not in loaded.call.labels:  # the call locks no resources
+        if not _locks_resources(loaded.call):
             return True
         to_undo = []
         if execution.parent is not None and loaded.call.call_id in execution.wait_limits_s:
@@ -506,16 +568,20 @@ class RollbackExecutor:
         return False
 
     async def _escalate(self, call_id: str, tool: str) -> None:
-        """Exhaust the call's epochs, as the watchdog would. A process with the tool may still undo it later."""
+        """Hand the call to an operator by timing out all its attempts. A process with the tool may still undo it."""
         self._open_calls.missing_tools.add(tool)
         state = await self._call_log.fetch_state(call_id)
         with CallHistory(self._call_log.connection, call_id, with_reason=False) as history:
             while isinstance(state, Compensating):
-                state = await self._fence(state, Cause.WATCHDOG, history)
+                state = await self._send_timeout(state, Cause.WATCHDOG, history)
 
 
 def _select_calls_to_undo(steps: Sequence[UndoStep]) -> list[LoadedCall]:
     return [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
+
+
+def _locks_resources(call: ToolCall) -> bool:
+    return CLAIMS_LABEL in call.labels
 
 
 def _build_undo_call(call: ToolCall, success: Committed, order: relations.Order) -> ToolCall:

@@ -1,10 +1,13 @@
-"""Fast-path handling of valid ledger requests. It must match the reference rules in protocol/ledgers.py.
+"""The processor's fast path for requests to a ledger: a named append-only list that clients share through the log.
 
-A ledger is a named append-only list in the log. It reuses the types of calls:
-- A request is a ToolCall. `tool` is the operation, `idempotency_key` the expected entry count of a conditional append,
-  and `timeout_ms` the requested retention.
-- The state is a CallRecord. `live_epoch` is the entry count, `commit_seq` and `content_digest` identify the latest
-  entry, and `settled_epoch` is set once the ledger is closed.
+A client can append an entry, read the ledger's state (`head`), or close it against further appends. An append may be
+conditional: if two clients both send "append if there are 3 entries", only the first succeeds. The state holds no
+entries. Each entry is stored in the processor's response, together with the sequence number (`seq`) of the response
+that holds the previous one, so a reader can walk the list backwards.
+
+`path.py` calls `LedgerRequestHandler.decide` per request. The result must equal that of the slower reference rules in
+protocol/ledgers.py. Requests and state borrow the schemas of tool calls, so that older programs can still read every
+topic. That is why the field names do not fit; each function says what its fields hold.
 """
 
 from typing import Final
@@ -66,7 +69,11 @@ class LedgerRequestHandler:
     def decide(
         self, table_key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
     ) -> None:
-        """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules."""
+        """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules.
+
+        `before` is the ledger's state, or None if it does not exist. `event.timeout_ms` holds the extra retention that
+        the client requests. The caller applies it only if `record` is set, so even a read may have to set it.
+        """
         if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
             raise UnusualError
         after = copy_record(_EMPTY_LEDGER if before is None else before)
@@ -82,13 +89,18 @@ class LedgerRequestHandler:
         extends_retention = verdict is LedgerVerdict.READ and before is not None and event.timeout_ms > 0
         is_changed = verdict is LedgerVerdict.ENTERED or verdict is LedgerVerdict.CLOSED or extends_retention
         self.record = after if is_changed else None
-        self._write_status_line(verdict, after, before is not None or is_changed, previous_seq)
+        exists = before is not None or is_changed
+        self._write_status_line(verdict, after, exists, previous_seq)
         if verdict is LedgerVerdict.ENTERED:
             self._buffer.write(event.body or b"")
         self.response = self._buffer.getvalue()
 
     def _write_status_line(self, verdict: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
-        """Write `<verdict> <incarnation> <count> <open|closed> <previous_seq> <retention_ms> <max_body_bytes>`."""
+        """Write a line such as `ENTERED 17 3 open 40 86400000 262144`.
+
+        Its fields are the verdict, the offset at which the ledger was created (or -1), the entry count, open or closed,
+        the seq of the newest entry before this request, `retention_ms` and `max_body_bytes`.
+        """
         buffer = self._buffer
         buffer.truncate(0)
         buffer.write(_ENCODED_VERDICTS[verdict])
@@ -103,11 +115,12 @@ class LedgerRequestHandler:
 
 
 def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
+    """Apply the operation named by `event.tool`. A ledger is closed by setting its `settled_epoch`."""
     body = event.body
     if body is not None and event.tool == _APPEND:
         return _append(after, event, body)
     if body is not None or event.idempotency_key:
-        raise UnusualError
+        raise UnusualError  # only an append may have a body or an expected count
     if event.tool == _HEAD:
         return LedgerVerdict.READ
     if event.tool != _CLOSE:
@@ -117,6 +130,11 @@ def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
 
 
 def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict:
+    """Add an entry (ENTERED), unless it is a retry, the ledger is closed, or the count is not the expected one.
+
+    `live_epoch` holds the entry count. `commit_seq` and `content_digest` identify the newest entry. A retry is detected
+    first, because the other two checks could tell its sender that an append which succeeded has failed.
+    """
     expected_count = event.idempotency_key
     if expected_count and (len(expected_count) > _MAX_COUNT_DIGITS or not expected_count.isdigit()):
         raise UnusualError

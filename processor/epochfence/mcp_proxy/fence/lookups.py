@@ -1,13 +1,14 @@
-"""Classifies the response of a `lookup` tool, which checks whether a call with a lost result took effect.
+"""Decide from a server's free-form response whether an object exists.
 
-Keywords are unreliable: a record may contain "not found", and a server may use any language. So after
-`get_ticket("A1")`, the proxy also looks up a random name. This *control* shows how the server reports a missing object.
+Suppose the response to `create_ticket("A1")` is lost. To learn whether it took effect, the MCP proxy calls the
+configured *lookup* tool, `get_ticket("A1")`. Keywords alone cannot interpret the response: a real ticket may contain
+"not found", and a server may use any language. So the proxy takes up to two steps:
 
-1. Absent: the response matches the control's, and is just a not-found message or an empty result.
-2. Present: it differs from the control's and cannot be a not-found message, or even the control's mentions "A1".
-3. Unknown: anything else. The call is escalated to an operator.
+1. `classify_by_config` applies the user's `lookup_absent` pattern, if there is one.
+2. If that does not decide, the proxy also looks up a random name. This *control* shows how the server reports a missing
+   object, and `classify_by_control` compares the two responses.
 
-A configured `lookup_absent` pattern overrides these rules, unless it matches only part of a successful response.
+A wrong guess could repeat a write or leave one behind, so anything doubtful is UNKNOWN.
 """
 
 import json
@@ -68,7 +69,10 @@ class LookupExchange(NamedTuple):
 
     @property
     def is_empty_or_not_found(self) -> bool:
-        """True for a message such as "Ticket A1 not found", and for JSON with only empty values."""
+        """Whether the response is nothing but a message such as "Ticket A1 not found", or JSON with empty values.
+
+        This is strict enough to support ABSENT. `looks_like_not_found`, a keyword search, only casts doubt on PRESENT.
+        """
         is_empty = self.data is not None and not self.is_error and _is_empty(self.data)
         return is_empty or self.consists_of(_BARE_NOT_FOUND) or self.consists_of(_NOT_FOUND_SENTENCE)
 
@@ -89,34 +93,49 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
     if absent_pattern is None:
         return None
     text = get_error_text(response) or get_result_text(response.result)
-    if not matches(absent_pattern, text, if_slow=True):
+    matches_or_times_out = matches(absent_pattern, text, if_slow=True)
+    if not matches_or_times_out:
         return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
-    # The two matches disagree only if the pattern timed out: `matches` then returns `if_slow`, by default False.
-    if not matches(absent_pattern, text):
+    matches_in_time = matches(absent_pattern, text)
+    if not matches_in_time:
         return Evidence.UNKNOWN
-    return Evidence.ABSENT if lookup.is_error or matches(absent_pattern, text, fullmatch=True) else None
+    if lookup.is_error or matches(absent_pattern, text, fullmatch=True):
+        return Evidence.ABSENT
+    return None  # only part of a successful response matches, and that part could be the content of a real record
 
 
 def classify_by_control(
     lookup: LookupExchange, control: LookupExchange | None, *, matches_absent_pattern: bool
 ) -> Evidence:
-    """Apply the rules in the module docstring. `control` is None if no argument can be randomized."""
+    """Classify a response by comparing it with the response for a name that does not exist.
+
+    `control` is None if no argument can be randomized. `matches_absent_pattern` means that `classify_by_config` found
+    the user's pattern in part of the response.
+    """
+    # A control that failed for another reason, such as a rate limit, does not show what "missing" looks like.
     if control is None or (control.is_error and not looks_like_not_found(control.text)):
         return _classify_without_control(lookup, matches_absent_pattern=matches_absent_pattern)
     if lookup.matches_control(control):
         if control.text == lookup.text and _control_mentions_real_name(lookup, control):
             return Evidence.PRESENT
+        # Equal responses alone do not prove absence: the server may reply "try again later" to both.
         return Evidence.ABSENT if matches_absent_pattern or lookup.is_empty_or_not_found else Evidence.UNKNOWN
     if lookup.is_error or matches_absent_pattern or matches(_FAILURE_PREFIX, lookup.text):
         return Evidence.UNKNOWN
-    if lookup.data is not None:
-        is_record = _get_shape(lookup.data) != _get_shape(control.data) and not _is_empty(lookup.data)
-        # This may be an empty listing of a container that exists, whereas the control's container does not.
-        if control.data is None and "[]" in lookup.text:
-            is_record &= all(str(name) in lookup.text for name in lookup.arguments.values())
-    else:
-        is_record = not looks_like_not_found(lookup.text)
-    return Evidence.PRESENT if is_record else Evidence.UNKNOWN
+    return Evidence.PRESENT if _looks_like_record(lookup, control) else Evidence.UNKNOWN
+
+
+def _looks_like_record(lookup: LookupExchange, control: LookupExchange) -> bool:
+    """Whether a response that differs from the control's is an object, rather than another way to say "missing"."""
+    if lookup.data is None:
+        return not looks_like_not_found(lookup.text)
+    has_content = _get_shape(lookup.data) != _get_shape(control.data) and not _is_empty(lookup.data)
+    # The random name may be that of a container. If the control gets "No such folder" and the lookup gets
+    # `{"files": [], "page": 1}`, they differ only because the real folder exists.
+    may_be_empty_listing = control.data is None and "[]" in lookup.text
+    if may_be_empty_listing:
+        return has_content and all(str(name) in lookup.text for name in lookup.arguments.values())
+    return has_content
 
 
 def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern: bool) -> Evidence:
@@ -132,7 +151,11 @@ def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern:
 
 
 def _control_mentions_real_name(lookup: LookupExchange, control: LookupExchange) -> bool:
-    """The control request did not contain the real name, so a server that returns it must have stored it."""
+    """Detect the object in the response of a tool that ignores its argument and, for example, lists all tickets.
+
+    The control request did not contain the real name, so a server that returns it must have stored it. Numeric names do
+    not count, since a number can appear by coincidence.
+    """
     names = [str(value) for key, value in lookup.arguments.items() if control.arguments[key] != value]
     if control.is_error or (control.data is None and control.is_empty_or_not_found):
         return False
