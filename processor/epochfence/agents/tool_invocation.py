@@ -1,10 +1,19 @@
-"""Run a `@fenced` function for the call runtime, and serialize what it returns or raises.
+"""Adapt a user's `@fenced` function to the call runtime, which deals only in bytes and needs to know what to undo.
 
-For example, `return "booked"` becomes the payload `{"returned": "booked"}`, and an exception declared in `no_effect`
-becomes `NoEffect`, a definite failure. Any other exception propagates, which leaves the effect unknown.
+`Fence` passes the callback from `build_body` to the runtime, which invokes it once per attempt. The callback runs the
+function and translates how it ended. Raising `NoEffect` tells the runtime that this attempt left nothing to undo.
 
-An *interrupt* (stored as "asks") is what a tool raises or returns to request user input before it has any effect.
-*Unlogged* values are arguments that must never reach the log, not even inside an error message.
+    The function...                                    The callback...
+    returns "booked"                                   returns the JSON {"returned": "booked"}
+    returns a value that its `refused` option matches  raises NoEffect with that value
+    raises an error that its `no_effect` option lists  raises NoEffect with that error
+    raises or returns an interrupt                     raises NoEffect({"asks": True})
+    raises anything else                               lets it propagate: the effect is unknown
+
+An *interrupt* is an agent framework's way for a tool to stop and ask the user for input.
+
+Errors are stored in the log, and their messages may quote an *unlogged* argument such as a password. Such values are
+kept out by `withhold_sensitive_message` and `mask`.
 """
 
 import inspect
@@ -32,7 +41,11 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
 class ToolInvocation:
-    """The local attempts of one call. `return_value` and `error` stay unset if the function does not run here."""
+    """Runs one call's attempts in this process, and keeps the original objects that the function returned or raised.
+
+    Serializing loses detail, so `ResultConverter` reads these originals once the call has ended. There are none if the
+    function did not run here, as when a repeated call gets its result from the log.
+    """
 
     def __init__(
         self,
@@ -51,7 +64,9 @@ class ToolInvocation:
         self._waiter_tracker = waiter_tracker
         model_calls = () if site is None else site.model_calls
         self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
-        self._run: Run | None = None  # the runtime's state of the call, set by the first attempt
+
+        # Set by the attempts.
+        self._run: Run | None = None  # the runtime's state of the call
         self.return_value: Any = UNSET
         self.error: BaseException | None = None
         self.success_payload: bytes | None = None
@@ -59,27 +74,31 @@ class ToolInvocation:
         self.was_awaitable = False
 
     def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[RunningCall], Any]:
-        """Return the callback that the runtime invokes per attempt. It runs the tool and serializes the result."""
+        """Return the callback for one attempt: `async_body` for an `async def` tool, otherwise `sync_body`.
+
+        A sync function may still return an awaitable, for example if it decorates an `async def`. Its work is not done
+        yet, so `sync_body` returns `finish_awaitable` to be awaited as part of the same attempt.
+        """
 
         async def async_body(call: RunningCall) -> bytes:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             with self._classify_tool_errors(), self.enter_tool_site(call):
-                value = self._materialize(await await_fully(bound()))
-            return self._serialize_return_value(value)
+                value = self._drain_if_lazy(await await_fully(bound()))
+            return self._record_and_serialize(value)
 
         async def finish_awaitable(awaitable: Awaitable[Any], site: call_sites.CallSite) -> bytes:
             with self._classify_tool_errors(), call_sites.enter_site(site):
-                value = self._materialize(await await_fully(awaitable))
-            return self._serialize_return_value(value, was_awaitable=True)
+                value = self._drain_if_lazy(await await_fully(awaitable))
+            return self._record_and_serialize(value, was_awaitable=True)
 
         def sync_body(call: RunningCall) -> bytes | Awaitable[bytes]:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             site = self._start_attempt(call)
             with self._classify_tool_errors(), call_sites.enter_site(site):
-                value = self._materialize(bound())
-            return finish_awaitable(value, site) if inspect.isawaitable(value) else self._serialize_return_value(value)
+                value = self._drain_if_lazy(bound())
+            return finish_awaitable(value, site) if inspect.isawaitable(value) else self._record_and_serialize(value)
 
         return async_body if inspect.iscoroutinefunction(self.tool.function) else sync_body
 
@@ -90,15 +109,17 @@ class ToolInvocation:
     def _start_attempt(self, call: RunningCall) -> call_sites.CallSite:
         """Record the start of an attempt, and return the call site for its nested calls."""
         if self._waiter_tracker is not None:
-            # A thread may have made the call before the transaction block started waiting for it.
+            # An enclosing transaction detects that it has stopped waiting for this call by a drop in the number of
+            # waiters. Count them again now, since a thread can make the call before anyone has started to wait.
             self._waiter_tracker.snapshot()
         self._run = call.run
+        # An error of this call can propagate through the calls that enclose it, so they must hide these values too.
         for value in self.arguments.unlogged_values:
-            for run in call.run.chain:  # this call and its ancestors
+            for run in call.run.chain:  # this call and those that enclose it
                 run.unlogged_arguments[id(value)] = value
         return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_later_run)
 
-    def _materialize(self, value: Any) -> Any:
+    def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
         is_lazy = inspect.isgenerator(value) or isinstance(value, map)
         return list(value) if is_lazy and not self.tool.forms["return"].is_annotated else value
@@ -127,15 +148,16 @@ class ToolInvocation:
             raise
 
     def build_refusal(self, error: BaseException) -> NoEffect:
+        """Wrap an error that `no_effect` lists, in a form that is safe to store in the log."""
         self.withhold_sensitive_message(error)
         logs_messages = should_record_messages(self._bridge.runtime.log.connection)
         unlogged = self._collect_unlogged_values()
         return NoEffect(serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, clients=unlogged))
 
-    def _serialize_return_value(self, value: Any, *, was_awaitable: bool = False) -> bytes:
-        """Return the success payload. Raises NoEffect if the value is an interrupt or a declared refusal."""
+    def _record_and_serialize(self, value: Any, *, was_awaitable: bool = False) -> bytes:
+        """Keep the return value and return its payload, or raise NoEffect as in the module's table."""
         try:
-            require_has_run(self.tool.function, value)
+            require_has_run(self.tool.function, value)  # rejects e.g. a coroutine that was never awaited
         except UsageError as error:
             self.error = error
             raise
@@ -148,6 +170,15 @@ class ToolInvocation:
         stored, payload = serialize_result(codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
+        self._warn_if_lossy(value, stored)
+        if self.tool.refused is not None and to_sync_bool(self.tool.refused(value)):
+            raise NoEffect(stored | {"refused": True})
+        self.success_payload = payload
+        return self.success_payload
+
+    def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
+        """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""
+        codec = self.tool.forms["return"]
         if NOT_STORED in stored:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
@@ -160,18 +191,16 @@ class ToolInvocation:
             self.tool.warn_once(
                 "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
-        if self.tool.refused is not None and to_sync_bool(self.tool.refused(value)):
-            raise NoEffect(stored | {"refused": True})
-        self.success_payload = payload
-        return self.success_payload
 
     def withhold_sensitive_message(self, error: BaseException) -> None:
         """Keep the error's message out of the log if this call, a parent or a nested call has unlogged values."""
         if unlogged := self._collect_unlogged_values():
-            withhold_message(error, only_clients=all(map(is_client, unlogged)))  # client: an SDK object, not data
+            # If they are all client objects (such as an SDK session) and not data, the error's fields may be stored.
+            withhold_message(error, only_clients=all(map(is_client, unlogged)))
 
     def mask(self, text: str) -> str:
         """Redact the unlogged values of this call, its parents and its nested calls, including partial matches."""
+        # `collect_secret_fragments` treats every string in an object without methods as secret, so wrap each value.
         records = [SimpleNamespace(value=value) for value in self._collect_unlogged_values() if not is_client(value)]
         return str(Mask(collect_secret_fragments(records)).apply(self.arguments.redact(text)))
 
@@ -181,6 +210,6 @@ class ToolInvocation:
 
 
 def _require_not_aborted(call: RunningCall) -> None:
-    """Check again just before the tool starts, since the caller's event loop may have been blocked for a while."""
-    if call.run.is_obsolete:  # too late to start
+    """Check again that the call is still wanted, since it may have waited long for a thread or a busy event loop."""
+    if call.run.is_obsolete:
         raise NoEffect(NOT_STARTED_PAYLOAD)

@@ -1,10 +1,15 @@
-"""Builds summaries (`Story`) of selected calls from the log, even after the processor has expired them.
+"""Answer "what happened to this call?" for the audit commands, from the log alone, even after the call has expired.
 
-Only the decisions about these calls are held in memory. Calls and summaries do not map one to one:
+Say a booking succeeded on Monday and was rolled back on Tuesday. The log has two calls, the booking and a separate
+*undo call*, each with several decisions. The operator wants one summary (a `Story`): "undone". `read_summaries` builds
+it:
 
-- A call_id can be reused after it expires. Each use is an *incarnation*, identified by the offset of the ToolCall that
-  opened it, and has its own summary.
-- A successful call is rolled back by a separate *undo call*. The two are merged into one summary.
+1. `_read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
+2. `merge_undos` merges the undo call's summary into the booking's.
+3. `_load_parent_states` adds, for a call made inside another call, whether that parent is being undone.
+
+A call_id can be reused after it expires. Each use is an *incarnation* with its own summary. An incarnation is
+identified by the offset of the ToolCall that opened it, so it can be compared with other offsets in `tool-calls`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -42,19 +47,33 @@ def read_summaries(
     """
     undo_ids = (to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
     summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
-    loaded = {(summary.call_id, summary.incarnation) for summary in summaries}
-    missing_target_ids = {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
-    # An undo call may roll back a call that was not selected. Read those too, but keep only the ones that merge.
-    targets = _read_unmerged(log, missing_target_ids, since_ms=None)
-    merged = merge_undos(summaries + [call for call in targets if (call.call_id, call.incarnation) not in loaded])
-    requested = [call for call in merged if call.undo_call_id or (call.call_id, call.incarnation) in loaded]
-    return _load_parent_states(log, requested)
+    return _load_parent_states(log, _merge_with_undo_targets(log, summaries))
+
+
+def _merge_with_undo_targets(log: Archive, selected: list[Story]) -> list[Story]:
+    """Like `merge_undos`, but first read the calls that are rolled back by a selected undo call and are missing.
+
+    A search since Tuesday, for example, selects the undo call without its target, Monday's booking.
+    """
+    selected_keys = {(summary.call_id, summary.incarnation) for summary in selected}
+
+    def is_selected(summary: Story) -> bool:
+        return (summary.call_id, summary.incarnation) in selected_keys
+
+    # Merging absorbs each undo call whose target is present. Those that remain name their target in `undoes`.
+    missing_target_ids = {summary.undoes for summary in merge_undos(selected) if summary.undoes is not None}
+    candidates = _read_unmerged(log, missing_target_ids, since_ms=None)
+    merged = merge_undos(selected + [summary for summary in candidates if not is_selected(summary)])
+    # The candidates include every incarnation of those ids. Only the real targets have gained an `undo_call_id`.
+    return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
 def _load_parent_states(log: Archive, summaries: list[Story]) -> list[Story]:
-    """Set `outer_state` on each successful nested call that has an ancestor being undone or escalated.
+    """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
-    Each iteration climbs one level. `pending` pairs a summary with the id of its next ancestor (`outer`).
+    Such a call's own decisions say only "done", which would hide that it may be about to be undone. `Story.outer` is
+    the parent's id. Each iteration reads one level of ancestors for all summaries at once, and `pending` pairs each
+    summary with the ancestor to check next.
     """
     pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
     ancestors: list[Story] = []
@@ -86,6 +105,7 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
     """Merge each undo call into the successful call that it rolls back, and sort by start time."""
     by_undo_id: dict[str, list[Story]] = {}
     unmatched_undos = []
+    # Undo calls sort last, so that all possible targets are indexed before the first one is looked up.
     for summary in sorted(summaries, key=lambda summary: (is_undo(summary.call_id), summary.began_ms)):
         if not is_undo(summary.call_id):
             by_undo_id.setdefault(to_undo_id(summary.call_id), []).append(summary)
@@ -101,11 +121,11 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
 
 
 def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
-    """Pick the incarnation that an undo call rolls back: the one that its order label names, otherwise by time."""
-    order = parse_undo_order(undo.labels)
-    if order is None:
+    """Pick the incarnation that an undo call rolls back. If its labels do not name one, go by its start time."""
+    target_label = parse_undo_order(undo.labels)
+    if target_label is None:
         return _find_incarnation_at(undo.began_ms, calls)
-    return next((call for call in calls if call.incarnation == order.incarnation), None)
+    return next((call for call in calls if call.incarnation == target_label.incarnation), None)
 
 
 def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[Story]) -> Story | None:
@@ -134,25 +154,31 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
 def _read_unmerged(
     log: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
-    """Read the summaries of exactly these ids. For a call opened before `since_ms`, reread from its opening."""
+    """Read the summaries of exactly these ids, without merging undo calls. For the limits, see `read_summaries`."""
     keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
         keys_by_partition.setdefault(partition_for_key(key, log.facts.partition_count), set()).add(key)
     summaries: list[Story] = []
     for partition in keys_by_partition.keys() & log.partitions.keys():
-        decisions = list(read_decisions_by_key(log, partition, keys_by_partition[partition], since_ms))
-        opened_in_range = {decision.incarnation for decision in decisions if decision.call_seq == 1}
-        incarnations = {decision.incarnation for decision in decisions if decision.incarnation is not None}
-        opened_earlier = incarnations - opened_in_range
-        if opened_earlier and since_ms is not None:
-            selected = {(decision.call_id, decision.incarnation) for decision in decisions}
-            start_ms = _fetch_scan_start_ms(log, partition, min(opened_earlier))
-            history = read_decisions_by_key(log, partition, keys_by_partition[partition], start_ms)
-            decisions = [decision for decision in history if (decision.call_id, decision.incarnation) in selected]
+        decisions = _read_full_histories(log, partition, keys_by_partition[partition], since_ms)
         if last_seqs is not None:
             decisions = [decision for decision in decisions if decision.seq <= last_seqs[partition]]
         summaries += build_summaries(fetch_input_events(log, partition, decisions))
     return [summary for summary in summaries if summary.has_state]
+
+
+def _read_full_histories(log: Archive, partition: int, keys: set[bytes], since_ms: int | None) -> list[Decision]:
+    """Return all decisions, including older ones, of the incarnations that have a decision since `since_ms`."""
+    recent = list(read_decisions_by_key(log, partition, keys, since_ms))
+    opened_in_range = {decision.incarnation for decision in recent if decision.call_seq == 1}  # a call's first decision
+    incarnations = {decision.incarnation for decision in recent if decision.incarnation is not None}
+    opened_earlier = incarnations - opened_in_range
+    if not opened_earlier or since_ms is None:
+        return recent
+    selected = {(decision.call_id, decision.incarnation) for decision in recent}
+    start_ms = _fetch_scan_start_ms(log, partition, min(opened_earlier))
+    history = read_decisions_by_key(log, partition, keys, start_ms)
+    return [decision for decision in history if (decision.call_id, decision.incarnation) in selected]
 
 
 def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
@@ -203,7 +229,7 @@ def _needs_event(decision: Decision) -> bool:
 def read_conversation(log: Archive, conversation: str, within: TimeRange) -> list[Story]:
     """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
-    A ToolCall names its conversation either in a label or as part of its call id.
+    This scans `tool-calls` for their ids first. A ToolCall names its conversation in a label or as part of its call id.
     """
     key_of(conversation)  # raises UsageError if it is not UTF-8
     # Filter on raw bytes before decoding. A nested call's id embeds its parent's id, URL-quoted once per level.
@@ -235,7 +261,12 @@ def read_conversation(log: Archive, conversation: str, within: TimeRange) -> lis
 
 
 def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[Story]) -> list[Story]:
-    """Keep only the incarnations that were current at one of the given ToolCall offsets of their call_id."""
+    """Keep only the incarnations to which the conversation's ToolCalls, at `offsets`, belong.
+
+    Reading by call_id also finds uses of the id in other conversations or at other times. If an id was opened at
+    offsets 10 and 90, a ToolCall at 10 to 89 belongs to the first incarnation: it opened that call or repeated the
+    request.
+    """
     next_incarnation: dict[str, int] = {}
     matching = []
     for summary in reversed(summaries):

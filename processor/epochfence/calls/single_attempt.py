@@ -1,13 +1,21 @@
-"""Run a tool with `in_doubt="undo"`: it gets one attempt, and is aborted if there is no result by the deadline.
+"""Run a tool with `in_doubt="undo"`: if the log has no result by the deadline, the call is aborted and later undone.
 
-Two things can still save the call before the deadline:
+Process A starts a booking with an 8 s timeout and dies. Process B gets the same request and finds the call open. B must
+not simply book again, because A's request may have reached the backend. `lifecycle.Call` creates a `SingleAttempt` for
+each of the two requests:
 
-- If the tool raises, or its process may have died, the tool's `lookup` searches the backend for the result.
-- If the tool is `idempotent`, a repeated request takes over once the attempt's lease expires (see `finishing.lease`).
+1. A calls `start_first_attempt`, which runs `_run_attempt` in the background, and then `wait` for the outcome.
+2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
+3. If the tool has a `lookup`, a user function that searches the backend for the result, `_complete_by_lookup` polls it.
+4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead. This is the only
+   way that a call gets another attempt here. A shows that it is alive by renewing a *lease* in the log:
 
-`lifecycle.Call` calls `start_first_attempt` and `wait` if its request may start the tool, and `join` otherwise.
-`Permit` is the state of an open call. A *refusal* (NoEffect) is a failure that is known to have had no effect.
-A *slot* is a thread for a sync tool. `run.is_late` means that the call is aborted or past its deadline.
+    0 s     A starts attempt 1, with a 2 s lease, and dies before renewing it.
+    2 s     The lease expires. B starts attempt 2, which gets a full timeout of its own.
+    8 s     The deadline if nobody had taken over.
+    10 s    The deadline of attempt 2.
+
+The log reports a call that is still open as a `Permit`.
 """
 
 import asyncio
@@ -16,7 +24,7 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, CallState, require_known, to_call_ref
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.lookup_polling import poll_lookup
@@ -45,7 +53,7 @@ class OtherTryInDoubtError(EpochfenceError):
 
 
 class SingleAttempt:
-    """Serves one request. `run` holds the state of the local attempt, and `history` receives the call's decisions."""
+    """One request's part in an open call. `run` is its in-process state, and `history` follows the call in the log."""
 
     def __init__(
         self,
@@ -65,33 +73,41 @@ class SingleAttempt:
         self.run = run
         self._history = history
         self._permit = permit
-        self._has_attempt = False
+
+        self._has_local_attempt = False
         self._remote_deadline_s = 0.0
-        """The deadline of a takeover attempt in another process."""
-        self._ledger: AttemptLedger | None = None
-        """The shared record of attempts. Set only if a takeover is possible."""
+        """Set by `_wait_for_lease_expiry`. It is in the past unless another process has taken the call over."""
+        self._attempt_ledger: AttemptLedger | None = None
+        """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
         if run.tool.idempotent and CLAIMS_LABEL not in tool_call.labels:  # the call locks no resources
             duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
-            self._ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
+            self._attempt_ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
         self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool. With `is_delayed`, record the lease, since replicas cannot infer it from the open time."""
+        """Start the tool in the background, after locking `free_resources` for it.
+
+        Other processes assume that the first lease began when the call opened, which saves a write. Pass `is_delayed`
+        if the tool starts later than that, so that the lease is written to the log.
+        """
+        # A slot reserves a thread for a sync tool. The request's reservation passes to the attempt.
         self.run.assign_slot(self._prerequisites.admission.hand_over_slot())
         self._start_attempt(1, free_resources, is_delayed=is_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
-        """Wait until the call commits or is aborted. After an abort, make duplicate calls wait for its undo."""
+        """Wait until the log accepts a result or aborts the call, and return that outcome."""
         open_calls = self._services.open_calls
         try:
             if isinstance(state, Permit):
                 state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
             del self._driver  # break the reference cycle, which is costly to garbage-collect
-            if self._has_attempt and isinstance(state, Committed | Failed):
+            if self._has_local_attempt and isinstance(state, Committed | Failed):
                 open_calls.runs.pop(self.run.call_id, None)
-            elif self._has_attempt:
+            elif self._has_local_attempt:
+                # The tool may still be running, and the undo needs its late result, so the run stays registered. Index
+                # the call by what it acts on, so that a duplicate call waits for the undo.
                 self.run.apply(RunEvent.ABORTED)
                 open_calls.add_target(self.run.call_id, compute_target(self.run.tool, self._tool_call.arguments))
         assert not isinstance(state, Permit), "the run has ended"
@@ -104,16 +120,16 @@ class SingleAttempt:
         query = build_state_query(call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Permit) and state.token != self._permit.token:
-            # The call has a new epoch or incarnation, which the attempt ledger does not describe.
+            # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
             self._permit = state
-            self._ledger = None
+            self._attempt_ledger = None
         recovery_tasks = []
         if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:  # not running here
             if self.run.tool.lookup is not None:
-                lookup = _complete_by_lookup(self._call_log, self._request, state, self._ledger)
+                lookup = _complete_by_lookup(self._call_log, self._request, state, self._attempt_ledger)
                 recovery_tasks.append(asyncio.create_task(lookup))
-            if self._ledger is not None and self._tool_call.arguments == self._request.arguments:
-                recovery_tasks.append(asyncio.create_task(self._take_over(self._ledger)))
+            if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
+                recovery_tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
         try:
             return await self.wait(state)
         finally:
@@ -124,35 +140,33 @@ class SingleAttempt:
         return self.run.phase not in (RunPhase.PREPARING, RunPhase.NOT_STARTED)
 
     def _get_deadline_s(self) -> float:
-        if self._has_attempt:
+        """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
+        if self._has_local_attempt:
             return self.run.deadline_s
         active_run = self._services.open_calls.runs.get(self.run.call_id, self.run)
         return max(self._permit.deadline_s + active_run.paused_s, self._remote_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
-        """Start another attempt once the current attempt's lease expires, if the call allows one."""
+        """Start the next attempt once the current attempt's lease expires.
+
+        Several processes may try this at once. `acquire_next` is a compare-and-set against `snapshot`, so at most one
+        wins. The others go back to waiting, now for the winner's lease.
+        """
         open_calls = self._services.open_calls
         while True:
-            snapshot = await retry(ledger.read)
-            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
-            due_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
-            if due_ms is None or self.run.call_id in open_calls.runs or not self._call_log.has_ledgers:
+            snapshot = await self._wait_for_lease_expiry(ledger)
+            if snapshot is None:
                 return
-            remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
-            self._remote_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-            if not self.run.tool.has_attempt_after(snapshot.attempts.started_count):
-                return
-            if self._call_log.now_ms() < due_ms:
-                await asyncio.sleep((due_ms - self._call_log.now_ms() + 1) / 1000)
-                continue
             acquired = None
             slot = self._services.request_slot(self._request, is_retry=True)
             self.run.assign_slot(slot)
             try:
                 if slot is not None:
                     await slot.wait()
-                if self.run.rejects_nested_calls or not await self._prerequisites.prepare_retry(self.run):
-                    return  # e.g. this call or an enclosing one was aborted meanwhile
+                if self.run.rejects_nested_calls:
+                    return  # this call or an enclosing one has been aborted or has ended
+                if not await self._prerequisites.prepare_retry(self.run):
+                    return  # a rollback or a conflicting call forbids another attempt
                 acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(snapshot)
             except ClusterError:
                 return  # the call ends at its deadline
@@ -162,54 +176,78 @@ class SingleAttempt:
             if acquired is not None:
                 break
         self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
+        # This process's background recovery times out calls that no local task follows. The new attempt has a later
+        # deadline, so follow the call until `join` cancels this task.
         open_calls.follow(self.run.call_id)
         try:
-            # Keep the call marked as locally handled until `join` cancels this task.
             await asyncio.Future()
         finally:
             open_calls.unfollow(self.run.call_id)
 
+    async def _wait_for_lease_expiry(self, ledger: AttemptLedger) -> AttemptSnapshot | None:
+        """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
+        while True:
+            snapshot = await retry(ledger.read)
+            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
+            expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
+            if expires_ms is None:
+                return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
+            if self.run.call_id in self._services.open_calls.runs:
+                return None  # another request in this process has taken over
+            if not self._call_log.has_ledgers:
+                return None  # an upgrade still keeps the processor at a rules version that cannot store leases
+            remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
+            self._remote_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+            if not self.run.tool.has_attempt_after(snapshot.attempts.started_count):
+                return None  # `max_attempts` is reached
+            if self._call_log.now_ms() >= expires_ms:
+                return snapshot
+            await asyncio.sleep((expires_ms - self._call_log.now_ms() + 1) / 1000)
+
     # ---- running an attempt ------------------------------------------------------------------------------------------
 
     def _start_attempt(self, attempt_number: int, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        self._has_attempt = True
+        self._has_local_attempt = True
         self._services.open_calls.runs[self.run.call_id] = self.run
         run_attempt = partial(self._run_attempt, free_resources, is_delayed)
         self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
 
     async def _run_attempt(self, free_resources: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
-        """Run one attempt for the planner. Return the result to log, or raise NoEffect if no attempt had an effect.
-
-        If the caller has cancelled, wait for the cancellation to be logged first, so that the result is rejected as
-        late.
-        """
+        """Run `_execute` while renewing the lease. `_driver` sends the log whatever this returns or raises."""
         run = self.run
         open_calls = self._services.open_calls
         run.task = asyncio.current_task()
         assert run.task is not None
         run.task.add_done_callback(lambda _: open_calls.evict_if_finished(run.call_id) if run.is_aborted else None)
-        lease = None if self._ledger is None else AttemptLease(self._call_log, self._ledger, run)
+        lease = None if self._attempt_ledger is None else AttemptLease(self._call_log, self._attempt_ledger, run)
         try:
             if lease is not None and is_delayed and not await lease.acquire_first():
+                # Another process has taken over. After this event, `_execute` raises without starting the tool.
                 run.apply(RunEvent.REFUSED)
             async with lease or nullcontext():
                 result = await self._execute(RunningCall.of(tool_run, run), free_resources)
-            if run.is_late:
+            if run.is_late:  # aborted, or past the deadline
                 with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                     return result
             return result
         finally:
             run.release_slot()
             if run.cancel_task is not None:
+                # The caller has cancelled. The first event in the log wins, so the result must not overtake that.
                 await asyncio.shield(run.cancel_task)
 
     async def _execute(self, call: RunningCall, free_resources: list[FreeResource]) -> bytes:
-        """Write the prerequisites, run the tool and update the run's phase. A refusal rolls back nested calls."""
+        """Store what an undo would need (the prerequisites), run the tool, and return its result.
+
+        NoEffect is a *refusal*: this attempt certainly did nothing. Passing it on closes the call without an undo,
+        which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
+        """
         try:
-            before = await self._prerequisites.complete(self.run, free_resources)  # the backend's prior state
-            result = await _execute_with_lookup(self._request, call, before)
+            prior_state = await self._prerequisites.complete(self.run, free_resources)
+            result = await _execute_with_lookup(self._request, call, prior_state)
         except NoEffect as refusal:
-            if call.attempt > 1 or not await _block_further_attempts(self._ledger):
+            has_other_attempt = call.attempt > 1 or not await _record_first_refusal(self._attempt_ledger)
+            if has_other_attempt:
                 self.run.apply(RunEvent.RAISED)
                 raise OtherTryInDoubtError from refusal
             await roll_back_nested_calls(self._services, self.run, refusal)
@@ -222,15 +260,15 @@ class SingleAttempt:
         return await replace_if_oversized(self._call_log, self.run.tool, result)
 
 
-async def _block_further_attempts(ledger: AttemptLedger | None) -> bool:
-    """Record that the first attempt was refused. Return False if another attempt has already started."""
+async def _record_first_refusal(ledger: AttemptLedger | None) -> bool:
+    """Record that attempt 1 had no effect, which forbids a takeover. Return False if one has already happened."""
     if ledger is None:
         return True
     attempts = await retry(partial(ledger.update, partial(rules.mark_refused, attempt_number=1)))
     return attempts.started_count == 1
 
 
-async def _execute_with_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
+async def _execute_with_lookup(request: Request, call: RunningCall, prior_state: bytes | None) -> bytes:
     """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
     run = call.run
     is_retry = call.attempt > 1
@@ -243,7 +281,7 @@ async def _execute_with_lookup(request: Request, call: RunningCall, before: byte
         run.apply(RunEvent.RESULT_LOST)
         result = await poll_lookup(
             request.tool,
-            build_lookup_effect(call, before, request.labels),
+            build_lookup_effect(call, prior_state, request.labels),
             deadline_s=run.deadline_s,
             may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
             should_continue=lambda: not run.is_late,
@@ -271,7 +309,7 @@ async def _complete_by_lookup(log: CallLog, request: Request, permit: Permit, le
                 request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
             )
         except NoEffect as refusal:
-            if await _block_further_attempts(ledger):
+            if await _record_first_refusal(ledger):
                 await log.planner.fail(permit, refusal.payload)
             return
         if result is not None:

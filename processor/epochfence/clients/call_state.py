@@ -1,13 +1,20 @@
-"""Derive a call's state, as one of the types in `outcomes`, from the processor's decisions about it.
+"""Tell a client what state its call is in, from the decisions that the processor writes to the log.
 
-A planner keeps one `CallHistory` per call in progress. The newest decision usually suffices. Details that only an
-earlier decision carries, such as the committed payload or the abort reason, are fetched on demand.
+The processor responds to each event with one decision. That has the call's status, but does not repeat earlier details.
+If a client repeats a booking that succeeded an hour ago, the new decision says COMMITTED, while the result is in the
+old one. `CallHistory.submit` sends an event and waits for its decision, and `resolve_state` then fetches what is
+missing:
 
-- `seq` numbers the decisions of a partition. `call_seq` numbers those of one call, from 1.
-- `committed` is a decision read from the log. Only `Status.COMMITTED` means that the call has a final outcome.
-- An *incarnation* distinguishes calls that reuse a call_id after it has expired.
-- A compensation with outcome OK closes an aborted call: its effect was either undone or deliberately *kept*.
-- The *right to start* determines which of several planners runs the tool. See `protocol.conventions.start_election`.
+    Status         Meaning                      Returned as                    May need an earlier decision for
+    INFLIGHT       the tool may run             Permit                         the timeout and idempotency key
+    CANCELLED      cancelled before it opened   Cancelled
+    COMPENSATING   aborted, being undone        Compensating                   the abort reason
+    ESCALATED      waiting for an operator      Escalated                      the abort reason
+    COMMITTED      has a final outcome          see `_resolve_final_outcome`   the result, or how the undo ended
+
+A decision may carry a *dispatch*, an order to run the tool or its undo. A call's dispatches are numbered by *epoch*,
+and `live_epoch` is the newest. A `CommittedDecision` (`committed`) is any decision read from the log: there the word
+refers to the Kafka transaction, not to the status.
 """
 
 import asyncio
@@ -65,7 +72,7 @@ _SEARCH_TIMEOUT_S = 5.0
 
 
 class DecisionMetadata(NamedTuple):
-    """The parts of a decision that determine the right to start a tool.
+    """The parts of a decision that determine which client starts the tool (see the last section of this file).
 
     `decision_latency_ms` is the time from the event's append to its decision, by the brokers' clocks.
     """
@@ -81,9 +88,10 @@ def to_decision_metadata(committed: CommittedDecision) -> DecisionMetadata:
 
 
 class CallHistory:
-    """A `Watch` (a subscription to one call's decisions) that caches what it reads. Use `with`, or call `close`.
+    """Subscribes to one call's new decisions, fetches older ones on demand, and caches both.
 
-    `with_reason=False` saves a log search: the abort reason is then "unknown" unless it is already cached.
+    Use `with`, or call `close`. `with_reason=False` saves a log search: the abort reason is then "unknown" unless it is
+    already cached.
     """
 
     def __init__(self, connection: Connection, call_id: str, *, with_reason: bool = True) -> None:
@@ -94,7 +102,7 @@ class CallHistory:
         self._search_timeout_s = _SEARCH_TIMEOUT_S
         self._newest: CommittedDecision | None = None
         self._cache: dict[int, CommittedDecision] = {}
-        """call_seq -> decision, for the newest incarnation only."""
+        """By `call_seq`, which numbers this call's decisions from 1. (`seq` numbers those of the whole partition.)"""
 
     def __enter__(self) -> "CallHistory":
         return self
@@ -114,13 +122,14 @@ class CallHistory:
         committed = await self._watch.next()
         if committed.decision.status is not None:  # None: there is no such call, or the event was not admitted
             if self._newest is not None and self._newest.decision.incarnation != committed.decision.incarnation:
+                # The call has expired, and a new call (another incarnation) has reused its id.
                 self._cache.clear()
             self._newest = committed
             self._cache_decision(committed)
         return committed
 
     def _cache_decision(self, committed: CommittedDecision) -> None:
-        """Cache a decision. An OK is exempt from the size limit, because it records how the call was closed."""
+        """Cache a decision. An undo's OK is exempt from the limit, because `_fetch_view_with_closing_ok` needs it."""
         if len(self._cache) < _MAX_CACHED_DECISIONS or committed.decision.outcome is Outcome.OK:
             self._cache[committed.decision.call_seq] = _strip_large_bodies(committed)
 
@@ -165,14 +174,17 @@ class CallHistory:
         if decision.status is Status.INFLIGHT:
             return await self._build_permit(committed, is_own_event)
         if decision.status is Status.COMMITTED:
-            return await self._resolve_committed(committed)
+            return await self._resolve_final_outcome(committed)
         reason = await self._find_abort_reason()
         if decision.status is Status.COMPENSATING:
             return Compensating(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
         return Escalated(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
 
     async def _build_permit(self, committed: CommittedDecision, is_own_event: bool) -> Permit:
-        """Count the deadline from now, because only the planner that opened the live epoch knows when it started."""
+        """Describe an open call, with the key and timeout from its dispatch or, failing that, from its ToolCall.
+
+        The deadline counts from now, because only the client that caused the dispatch knows when the tool started.
+        """
         decision = committed.decision
         dispatch = decision.dispatch
         incarnation = _require_incarnation(decision)
@@ -187,17 +199,24 @@ class CallHistory:
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = is_own_event and decision.dispatch is not None  # a dispatch is the order to run the tool
+        opened_here = is_own_event and decision.dispatch is not None
         epoch = decision.live_epoch
         return Permit(decision.call_id, incarnation, epoch, key, timeout_ms, deadline_s, new_id(), opened_here)
 
-    async def _resolve_committed(self, committed: CommittedDecision) -> PermitOrOutcome:
+    async def _resolve_final_outcome(self, committed: CommittedDecision) -> PermitOrOutcome:
+        """Return the outcome of a call whose status is COMMITTED. The cases, in order:
+
+        - KeptAnswer: it was aborted, but its result arrived late and the effect was kept instead of undone.
+        - Kept: it was aborted, and an operator chose to keep the effect.
+        - Compensated: it was aborted and undone.
+        - Failed or Committed: the tool's own failure or success was accepted.
+        """
         decision = committed.decision
         call_id = decision.call_id
         incarnation = _require_incarnation(decision)
         epoch = decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
-        closed_view = await self._fetch_closed_view(committed)
+        closed_view = await self._fetch_view_with_closing_ok(committed)
         if closed_view is not None and closed_view.state is State.KEPT and closed_view.kept_answer_seq is not None:
             result = await self._fetch_kept_result(committed, closed_view.kept_answer_seq)
             return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
@@ -205,7 +224,7 @@ class CallHistory:
             return Kept(call_id, incarnation, decision.live_epoch, await self._find_abort_reason())
         if decision.committed_by is CommittedBy.COMPENSATION:
             return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._find_abort_reason())
-        payload = await self._fetch_committed_payload(committed)
+        payload = await self._fetch_result_payload(committed)
         if decision.committed_outcome is Outcome.FAILURE:
             return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
         if payload is None:
@@ -219,33 +238,42 @@ class CallHistory:
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
         return decision.dispatch.evidence
 
-    async def _fetch_closed_view(self, committed: CommittedDecision) -> CallView | None:
-        """Return a view that includes the OK that closed the live epoch, or None if there cannot be one.
+    async def _fetch_view_with_closing_ok(self, committed: CommittedDecision) -> CallView | None:
+        """Return a summary of the call that tells "undone" from "kept", or None if the question does not arise.
 
-        Only that OK records whether the effect was undone or kept. If it cannot be read, the state is unknown, and
-        ClusterError, LogError or TimeoutError is raised.
+        An undo dispatch is closed by a reply with outcome OK, even if the effect was deliberately kept. Only the
+        decision on that OK records which it was. Guessing could report an existing effect as undone, so this raises
+        ClusterError, LogError or TimeoutError if that decision cannot be read.
         """
         decision = committed.decision
         closed_by_tool_result = (
             decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
         )
-        if decision.unsettled or closed_by_tool_result:  # unsettled: a late effect still awaits its undo
-            return None
+        if decision.unsettled:
+            return None  # the undo of a late effect has no OK yet
+        if closed_by_tool_result:
+            return None  # the newest dispatch was not an undo
         view = self._build_view(committed)
         if view.closed_by is not None:
-            return view
+            return view  # the OK has already been read
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.committed_epoch == decision.live_epoch:
+            # Nothing was dispatched after the outcome became final, so the OK is the decision that made it final.
             commit_decision = await self._connection.decision(committed.partition, decision.commit_seq)
             return self._build_view(committed, commit_decision)
-        # A late effect started another epoch after the commit, so the OK is not at `commit_seq`.
-        earlier = await self._fetch_history(partial(_closes_epoch, decision.live_epoch))
-        view = self._build_view(committed)
-        if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
-            return view
-        return self._build_view(committed, await self._scan_for_closing(committed, decision.commit_seq))
+        return await self._fetch_view_with_later_ok(committed, decision.commit_seq)
 
-    async def _scan_for_closing(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
+    async def _fetch_view_with_later_ok(self, committed: CommittedDecision, commit_seq: int) -> CallView:
+        """Search for the OK of an undo that a late effect triggered after the outcome became final at `commit_seq`."""
+        decision = committed.decision
+        earlier = await self._fetch_history(partial(_closes_epoch, decision.live_epoch))
+        view = self._build_view(committed)  # from the cache, which the search has just filled
+        is_history_complete = len(earlier) >= decision.call_seq - 1
+        if view.closed_by is not None or is_history_complete:
+            return view
+        return self._build_view(committed, await self._scan_for_closing_ok(committed, commit_seq))
+
+    async def _scan_for_closing_ok(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
         """Return the decision that closed the live epoch after the commit, or `committed` if there is none.
 
         This linear scan is the fallback when the connection cannot search, or its search was incomplete.
@@ -263,7 +291,7 @@ class CallHistory:
         by_seq = {committed.decision.seq: committed.decision for committed in (*self._cache.values(), *extra, last)}
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
-    async def _fetch_committed_payload(self, committed: CommittedDecision) -> bytes | None:
+    async def _fetch_result_payload(self, committed: CommittedDecision) -> bytes | None:
         """Only the committing decision carries the payload. Later ones refer to it by `commit_seq`."""
         decision = committed.decision
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
@@ -304,7 +332,7 @@ class CallHistory:
     async def _fetch_history(
         self, stop_at: Callable[[CommittedDecision], bool], timeout_s: float | None = None
     ) -> list[CommittedDecision]:
-        """Return the call's decisions from the first to the newest, or at least to one that matches `stop_at`.
+        """Cache and return the call's decisions from the first to the newest, or at least to a match of `stop_at`.
 
         The list may be shorter if the connection cannot search. Raises TimeoutError, ClusterError or LogError.
         """
@@ -367,6 +395,10 @@ def _require_incarnation(decision: Decision) -> int:
 
 
 # ---- the right to start a tool ----------------------------------------------------------------------------------
+# Several clients may request the same call, but only one may start its tool. They all elect the same event from the
+# call's decisions (`protocol.conventions.start_election`), and its sender has the right to start. The opening ToolCall
+# wins if it was decided while its sender was sure to be waiting. Otherwise the first claim wins. Decisions repeat the
+# event's id, so the ids built here carry what the election needs.
 
 _MAX_ABANDONED = 100_000
 
@@ -391,7 +423,8 @@ def new_start_claim_id() -> str:
 class AbandonedStartRights:
     """Ids of this process's events that may hold the right to start, but whose callers have stopped waiting.
 
-    The next caller to request the same call, over any connection, inherits the right. Thread-safe.
+    If such an event wins, nobody would start the tool and the call would time out. So the next caller in this process
+    to request the same call, over any connection, inherits the right. Thread-safe.
     """
 
     def __init__(self) -> None:

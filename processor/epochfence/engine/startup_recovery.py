@@ -1,17 +1,20 @@
-"""Restores a partition's state at startup, or raises LogError if the log is inconsistent. Writes to no topic.
+"""Restore a partition's state at startup, or raise LogError if records were lost. Writes to no topic.
 
-The `decisions` topic is the source of truth. Each transaction writes a *run* of decisions, the last of which carries a
-checkpoint that *seals* the run. Decisions after the last seal are *void*: they come from a torn (partly visible)
-transaction and are decided again. See docs/protocol.md, "Checkpoint" and "The seal".
+The `decisions` topic is the source of truth, and `seq` numbers its records from 1. Replaying all of them would be slow,
+so the `epoch-table` topic caches the state of each call. A write to either topic ends with a *checkpoint*: the seq,
+input offsets and hash reached so far. After a crash, `decisions` may be at seq 1000 and the table at seq 900.
+`Recovery.run` then works as follows:
 
-The `epoch-table` topic caches the state of each call and has its own checkpoint:
-- If that is the last sealed checkpoint, recovery just loads the table.
-- If it is older, recovery replays the later decisions from their inputs and verifies them against the log.
-- If it is missing or matches no sealed decision, recovery rebuilds the table from all decisions. If the oldest are
-  archived, it starts at the *cut*, the checkpoint where the archive ends (log/archive_marks.py).
+1. `_scan_tail` finds the checkpoint to resume from, at seq 1000.
+2. The table is loaded, from its topic or from an optional copy on local disk (`_restore_from_store`).
+3. `_validate_and_restore` checks for lost records and recreated topics. Clients may have acted on a lost decision,
+   so deciding its input again would be unsafe.
+4. `_restore_from_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
 
-An optional local store (closed_calls_on_disk.py) caches the table in turn. If the store is recent and the table is up
-to date, only the end of `epoch-table` is read.
+Step 1 cannot just take the last record, because a Kafka transaction can be *torn*: a delayed commit or abort request
+ends the producer's next transaction halfway. So a transaction's decisions (a *run*) count only once they are *sealed*
+by a checkpoint that continues the previous one. All readers ignore other decisions, so their inputs are safely decided
+again. See docs/protocol.md, "The seal".
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -70,13 +73,13 @@ class Recovery:
     """Recovers one partition.
 
     - `group_offsets`: the consumer group's committed offsets, in INPUT_TOPICS order.
-    - `group_seq`: the checkpoint seq in the metadata of those offsets. Legacy releases did not record it.
-    - `store`: where closed calls are stored, or None to keep them in memory.
+    - `group_seq`: the seq that was already sealed when those offsets were committed, from their metadata. Kafka stores
+      it outside `decisions`, so it reveals a loss there. None if there are no offsets, or a legacy release wrote them.
+    - `store`: the table's copy on local disk, which also serves closed calls. None keeps them in memory.
     - `trust_table=False` ignores the table's records, and `accept_gaps` tolerates inputs that were deleted before being
       decided. Both are for `epochfence repair`.
 
-    In the methods below, `bounds` is the offset range of `decisions`, `last` the last sealed decision or its
-    checkpoint, and `base` the checkpoint to roll forward from.
+    Throughout, `bounds` is the offset range of `decisions`.
     """
 
     def __init__(
@@ -95,11 +98,6 @@ class Recovery:
         store: TableStore | None = None,
         group_seq: int | None = None,
     ) -> None:
-        self._group_seq = group_seq
-        self._has_torn_tail = False
-        """Whether `decisions` ends with void decisions."""
-        self._trust_table = trust_table
-        self._accept_gaps = accept_gaps
         self._partition_id = partition_id
         self._history = history
         self._topic_metadata = topic_metadata
@@ -107,42 +105,52 @@ class Recovery:
         self._parameters = parameters
         self._decoders = decoders
         self._output_decoder = output_decoder
-        self._group_offsets = group_offsets
         self._on_progress = on_progress
         self._table_topic = TableTopic(partition_id, history, topic_metadata, output_decoder, on_progress)
         self._store = store
 
+        self._trust_table = trust_table
+        self._accept_gaps = accept_gaps
+
+        # The evidence that tells lost decisions from a torn transaction.
+        self._group_offsets = group_offsets
+        self._group_seq = group_seq
+        self._has_torn_tail = False
+        """Whether `_scan_tail`, the first step, saw decisions that are not sealed."""
+
     def run(self) -> RecoveryResult:
         """Restore the partition. Raises LogError if the log is inconsistent, ClusterError if it is unreachable."""
         bounds = self._history.bounds(self._decisions_topic)
-        last = self._find_last_sealed(bounds)
-        if last is not None:
-            self._require_known_rules(last)
-        self._require_last_decisions(last)
-        checkpoint = None if last is None else last.checkpoint
+        last_sealed = self._scan_tail(bounds)
+        if last_sealed is not None:
+            self._require_known_rules(last_sealed)
+        self._require_no_lost_tail(last_sealed)
+        target = None if last_sealed is None else last_sealed.checkpoint
         if self._store is None:
             table = self._table_topic.load(trust_records=self._trust_table)
-            recovered = self._validate_and_restore(bounds, checkpoint, table)
+            recovered = self._validate_and_restore(bounds, target, table)
         else:
-            recovered = self._restore_from_store(self._store, bounds, checkpoint)
-        logged_rules_version = 0 if last is None else last.rules_version
+            recovered = self._restore_from_store(self._store, bounds, target)
+        logged_rules_version = 0 if last_sealed is None else last_sealed.rules_version
         recovered.state.partition.rules_version = max(logged_rules_version, self._parameters.rules_version)
         return recovered
 
-    def _validate_and_restore(self, bounds: Bounds, last: Checkpoint | None, table: LoadedTable) -> RecoveryResult:
-        if last is None:
+    def _validate_and_restore(self, bounds: Bounds, target: Checkpoint | None, table: LoadedTable) -> RecoveryResult:
+        """Restore the state at `target`, the last sealed checkpoint, which is None if nothing was sealed yet."""
+        if target is None:
             return self._restore_empty(bounds, table)
-        self._require_first_decision(bounds)
-        self._require_same_topics(last)
-        self._require_inputs([position.next_offset for position in last.inputs])
-        return self._restore_from_table(table, last, bounds)
+        self._require_no_lost_start(bounds)
+        self._require_same_topics(target)
+        self._require_inputs([position.next_offset for position in target.inputs])
+        return self._restore_from_table(table, target, bounds)
 
     # ---- reading decisions -------------------------------------------------------------------------------------------
 
-    def _find_last_sealed(self, bounds: Bounds) -> Decision | None:
-        """Return the newest decision whose checkpoint seals a run.
+    def _scan_tail(self, bounds: Bounds) -> Decision | None:
+        """Return the last sealed decision, if any, and set `_has_torn_tail`. Raises LogError if a seq is missing.
 
-        The search widens until it includes the previous checkpoint, because a run that does not continue it is void.
+        `Seal` has to trust the first checkpoint that it sees, having no previous one to compare it with. So the scanned
+        window grows backwards until it has two sealed runs, or covers the whole topic.
         """
         for start in iter_search_starts(bounds):
             seal: Seal[LogRecord] = Seal()
@@ -150,11 +158,14 @@ class Recovery:
             for record in self._history.read(self._decisions_topic, start, bounds.high_watermark):
                 preview = self._decode_or_raise(record, self._output_decoder.peek)
                 if seal.add(record, preview.seq, preview.checkpoint):  # this decision seals a run
-                    last_record, sealed_runs, missing_seq = record, sealed_runs + 1, missing_seq or seal.missing_seq
+                    last_record = record
+                    sealed_runs += 1
+                    missing_seq = missing_seq or seal.missing_seq
             if sealed_runs > 1 or start == bounds.earliest:
                 if self._group_seq is None:
-                    # With a group seq, `_require_last_decisions` detects this loss instead.
-                    missing_seq = missing_seq or seal.cut_off_seq  # a gap that made all later runs void
+                    # A gap after which nothing was sealed is either a torn transaction or a loss. Without a group seq,
+                    # `_require_no_lost_tail` cannot tell which, so assume a loss.
+                    missing_seq = missing_seq or seal.cut_off_seq
                 if missing_seq is not None:
                     raise self._decision_gap_error(f"seq {missing_seq} is missing")
                 self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
@@ -163,15 +174,15 @@ class Recovery:
                 return self._decode_or_raise(last_record, self._output_decoder.decode_decision)
         return None
 
-    def _require_last_decisions(self, last: Decision | None) -> None:
-        seq = 0 if last is None else last.seq
+    def _require_no_lost_tail(self, last_sealed: Decision | None) -> None:
+        seq = 0 if last_sealed is None else last_sealed.seq
         if self._group_seq is not None and self._group_seq > seq:
             raise self._decisions_error(
                 f"the last sealed decision has seq {seq}, and the group's offsets were committed after seq "
                 f"{self._group_seq}: decisions were lost"
             )
 
-    def _require_first_decision(self, bounds: Bounds) -> None:
+    def _require_no_lost_start(self, bounds: Bounds) -> None:
         """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
         if bounds.earliest > 0:
             # The broker reports the oldest records as deleted, so a later seq is expected.
@@ -198,13 +209,17 @@ class Recovery:
         )
 
     def _find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
-        """Return the sealed runs after `base` (all runs if `base` is None), or None if no run ends with `base`.
+        """Return the sealed runs after the checkpoint `base`, or all of them if it is None.
 
-        Raises LogError if the decisions directly after `base` were deleted.
+        The search goes backwards in growing windows. For a `base` at seq 900, it ends in one of four ways:
+
+        - A run ends with `base`: return the runs that follow.
+        - The window reaches back to 900, but no run ends with `base`: return None, as `base` was never sealed.
+        - The topic starts at 901, because older decisions were deleted: return all runs.
+        - The topic starts later: raise LogError, as decisions that are needed were deleted.
         """
         base_seq = 0 if base is None else base.seq
         first_seq = None
-        # Search backwards in growing windows, until one reaches back to `base_seq`.
         for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
             runs, first_seq = self._read_sealed_runs(start, bounds), None
             for run in runs:
@@ -241,27 +256,30 @@ class Recovery:
 
     # ---- restoring from a local store --------------------------------------------------------------------------------
 
-    def _restore_from_store(self, store: TableStore, bounds: Bounds, last: Checkpoint | None) -> RecoveryResult:
-        """Restore from the local store, refilling it if it is stale or invalid."""
-        if last is None or not self._table_topic.is_up_to_date(last):
-            return self._restore_then_fill_store(store, bounds, last)
-        table = self._table_topic.load_from_store(store, last)
+    def _restore_from_store(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
+        """Restore with the table's copy on local disk, which saves reading most of `epoch-table`.
+
+        The copy is used only if `epoch-table` needs no replay. If it is too old or invalid, it is refilled.
+        """
+        if target is None or not self._table_topic.is_up_to_date(target):
+            return self._restore_then_fill_store(store, bounds, target)
+        table = self._table_topic.load_from_store(store, target)
         if table is not None:
             try:
-                return RecoveryResult(self._validate_and_restore(bounds, last, table).state, rewrite=None)
+                return RecoveryResult(self._validate_and_restore(bounds, target, table).state, rewrite=None)
             except GapError:
                 raise  # not a fault of the store
             except LogError as error:
                 log.warning("the store is wrong and is filled again", partition=self._partition_id, why=str(error))
-        return self._validate_and_restore(bounds, last, self._table_topic.fill_store(store, last))
+        return self._validate_and_restore(bounds, target, self._table_topic.fill_store(store, target))
 
-    def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, last: Checkpoint | None) -> RecoveryResult:
-        recovered = self._validate_and_restore(bounds, last, self._table_topic.load(trust_records=self._trust_table))
+    def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
+        recovered = self._validate_and_restore(bounds, target, self._table_topic.load(trust_records=self._trust_table))
         state = recovered.state
         store.clear()
-        if last is not None:
-            records = LoadedTable(last, state.partition.calls, state.store).collect_records()
-            write_to_store(store, TableChanges(records, []), last)
+        if target is not None:
+            records = LoadedTable(target, state.partition.calls, state.store).collect_records()
+            write_to_store(store, TableChanges(records, []), target)
         state.partition.attach_closed_store(store)
         state.store = store
         return recovered
@@ -277,51 +295,74 @@ class Recovery:
         rewrite = TableRewrite(dict.fromkeys(stale), checkpoint=None) if stale or table.checkpoint else None
         return RecoveryResult(TaskState(Partition(self._parameters), RunningChain(), offsets), rewrite)
 
-    def _require_never_decided(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
-        """Raise LogError if a partition without sealed decisions once had some.
+    def _require_never_decided(self, bounds: Bounds, table_checkpoint: Checkpoint | None, has_records: bool) -> None:
+        """Raise LogError unless a partition without sealed decisions is really new.
 
-        Table rows or committed offsets indicate a loss, unless a torn first transaction can explain them. Legacy
-        offsets have no group seq, so for those it takes visible void decisions to assume a torn transaction.
+        Its `decisions` topic must be neither truncated nor recreated. Table rows or committed offsets suggest that it
+        once had decisions, but a torn first transaction can also leave those behind.
         """
         max_offset = max(self._group_offsets, default=0)
         is_same_topic = True
-        if base is not None:
+        if table_checkpoint is not None:
             name, topic_id = self._decisions_topic, self._topic_metadata.decisions_topic_id
-            is_same_topic = base.topic_ids(name)[name] == topic_id
-        has_prior_state = base is not None or has_records or max_offset > 0
-        may_be_torn = self._has_torn_tail or self._group_seq is not None
+            is_same_topic = table_checkpoint.topic_ids(name)[name] == topic_id
+        has_prior_state = table_checkpoint is not None or has_records or max_offset > 0
+        may_be_torn = self._may_be_torn()
         if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
-        table_end = f"seq {base.seq}" if base is not None else "an unknown seq"
+        table_end = f"seq {table_checkpoint.seq}" if table_checkpoint is not None else "an unknown seq"
         raise self._decisions_error(
             f"it has no decision, but epoch-table ends at {table_end} and the group has decided up to offset "
             f"{max_offset}: decisions were lost, or the topic was created again"
         )
 
-    def _restore_from_table(self, table: LoadedTable, last: Checkpoint, bounds: Bounds) -> RecoveryResult:
-        base = table.checkpoint
-        if base == last and self._trust_table:
-            return RecoveryResult(self._build_state(last, table), rewrite=None)
-        if base is not None and base.seq > last.seq and self._group_seq is None and not self._has_torn_tail:
-            # Legacy offsets have no group seq, so a table that is ahead is the only evidence of lost decisions.
+    def _may_be_torn(self) -> bool:
+        """Whether a torn transaction, rather than a loss, may explain a table or offsets ahead of `decisions`.
+
+        With a group seq, `_require_no_lost_tail` has already checked for a loss. Without one, assume a loss unless
+        part of the torn transaction is visible.
+        """
+        return self._has_torn_tail or self._group_seq is not None
+
+    def _restore_from_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
+        """Bring the loaded table to `target`. What that takes depends on the table's own checkpoint:
+
+        - It is `target`: use the table as it is.
+        - It is ahead, and no torn transaction explains that: raise LogError.
+        - It is an earlier sealed checkpoint: replay the decisions since.
+        - It is missing or was never sealed, so the records are of unknown age: rebuild the table.
+        """
+        table_checkpoint = table.checkpoint
+        if table_checkpoint == target and self._trust_table:
+            return RecoveryResult(self._build_state(target, table), rewrite=None)
+        if table_checkpoint is not None and table_checkpoint.seq > target.seq and not self._may_be_torn():
             raise self._decisions_error(
-                f"epoch-table ends at seq {base.seq}, and the last decision has seq {last.seq}, before offset "
-                f"{bounds.high_watermark}: decisions were lost"
+                f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
+                f"offset {bounds.high_watermark}: decisions were lost"
             )
-        runs = None if base is None or not self._trust_table else self._find_runs_after(base, bounds)
-        if base is not None and runs is not None:
-            return self._roll_forward(self._build_state(base, table), stale={}, runs=runs, last=last)
-        if base is not None:
+        if table_checkpoint is not None:
+            runs = self._find_runs_after(table_checkpoint, bounds) if self._trust_table else None
+            if runs is not None:
+                state = self._build_state(table_checkpoint, table)
+                return self._roll_forward(state, stale={}, runs=runs, target=target)
             log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
-        # Without a valid checkpoint the table's records are of unknown age, so all are discarded.
-        cut = self._find_archive_cut(bounds, last)
+        return self._rebuild_table(table, target, bounds)
+
+    def _rebuild_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
+        """Discard the table's records and replay the log.
+
+        Archiving deletes the oldest decisions and records the checkpoint where it stopped, the *cut*. The replay starts
+        there if there is one, and otherwise at seq 1.
+        """
+        cut = self._find_archive_cut(bounds, target)
         if cut is not None and (runs := self._find_runs_after(cut, bounds)) is not None:
             state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryTable()))
-            return self._roll_forward(state_at_cut, table.collect_records(), runs, last, cut)
+            return self._roll_forward(state_at_cut, table.collect_records(), runs, target, cut)
         state = TaskState(Partition(self._parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
-        return self._roll_forward(state, table.collect_records(), self._find_runs_after(None, bounds) or iter(()), last)
+        stale = table.collect_records()
+        return self._roll_forward(state, stale, self._find_runs_after(None, bounds) or iter(()), target)
 
-    def _find_archive_cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
+    def _find_archive_cut(self, bounds: Bounds, target: Checkpoint) -> Checkpoint | None:
         """Return the oldest archive cut after which all decisions are still in the log."""
         if bounds.earliest == 0:
             return None
@@ -331,7 +372,7 @@ class Recovery:
         min_seq = self._decode_or_raise(first, self._output_decoder.peek).seq - 1
         decode_timeout = self._decoders[TIMEOUTS_INDEX]
         cuts = read_cut_checkpoints(self._history, self._topic_metadata, decode_timeout, self._output_decoder)
-        return min((cut for cut in cuts if min_seq <= cut.seq < last.seq), key=lambda cut: cut.seq, default=None)
+        return min((cut for cut in cuts if min_seq <= cut.seq < target.seq), key=lambda cut: cut.seq, default=None)
 
     def _build_state(self, checkpoint: Checkpoint, table: LoadedTable) -> TaskState:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
@@ -346,10 +387,13 @@ class Recovery:
         state: TaskState,
         stale: Mapping[str, CallRecord],
         runs: Iterator[list[LoggedDecision]],
-        last: Checkpoint,
+        target: Checkpoint,
         cut: Checkpoint | None = None,
     ) -> RecoveryResult:
-        """Replay `runs` onto `state`. The `stale` table records are deleted unless the replay recreates them."""
+        """Advance `state` by deciding the inputs of `runs` again, and verify the results against the logged decisions.
+
+        The `stale` table records are deleted unless the replay recreates them.
+        """
         self._require_replay_inputs(state.next_offsets)
         replayer = TableReplayer(
             self._partition_id,
@@ -358,15 +402,15 @@ class Recovery:
             self._decoders,
             self._output_decoder,
             state,
-            last,
+            target,
             cut,
         )
         changed = replayer.run(runs)
-        if state.partition.seq != last.seq:
-            raise self._decision_gap_error(f"seq {state.partition.seq + 1} is missing before seq {last.seq}")
+        if state.partition.seq != target.seq:
+            raise self._decision_gap_error(f"seq {state.partition.seq + 1} is missing before seq {target.seq}")
         rewrite: dict[str, CallRecord | None] = dict.fromkeys(stale)
         rewrite.update({call_id: state.partition.get_record(call_id) for call_id in changed})
-        return RecoveryResult(state, TableRewrite(rewrite, last))
+        return RecoveryResult(state, TableRewrite(rewrite, target))
 
     # ---- validation --------------------------------------------------------------------------------------------------
 

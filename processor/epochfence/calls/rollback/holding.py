@@ -1,9 +1,22 @@
-"""Reads and writes the holds on a keyed call.
+"""Count the references to a shared call, so that it is undone only when nobody relies on it any more.
 
-All requests with the same key share one call. Holds are its reference count: each parent call that reuses the result
-adds one, and the call is undone when the last is released. From then on its result is *withheld* from new requests. The
-rules are in `epochfence.protocol.conventions.holds`. `OPENER` is the hold of whoever first made the call. A ledger is
-an append-only list in the log, and its *head* is its state after a request.
+Transactions A and B both book a room with the same key. A makes the booking, and B reuses its result. If A rolls back,
+the booking must stay for B. So each has a *hold* on the call, and releasing the last hold triggers the undo. Holds and
+releases are entries in a *ledger*, an append-only list in the log. `holds.fold` computes who still holds the call.
+
+A and B may be in different processes, and B must never get a booking that A is about to undo:
+
+    B reuses the result (`record_reuse`)       A releases the last hold (`HoldsLedger.update`)
+    1. Append a hold.                          1. Read the ledger.
+    2. Check the flag.                         2. Set a flag: "the result may be withheld".
+    3. If it is set, read the ledger.          3. Append the release, unless the ledger has grown since step 1.
+
+If B's hold is appended first, A's step 3 fails. A reads again and finds that its hold is no longer the last. If A's
+release is appended first, the flag is already set, so B reads the release and the result is withheld from B. The flag
+only spares B from reading a long ledger in the usual case.
+
+A ledger request returns a `head`: the entry count, and whether the request was accepted. It returns None while an
+upgrade still keeps the processor at an older rules version, which has no ledgers.
 """
 
 from collections.abc import Callable
@@ -21,7 +34,7 @@ from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntr
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
-"""Returns the entry to append, or None if no change is needed."""
+"""Given the current holds, returns the entry to append, or None once they reflect the desired change."""
 
 
 class TakenBackInPartError(BusyError):
@@ -43,37 +56,43 @@ def override_holds(current: HoldState) -> ForcedUndo | None:
 async def record_reuse(
     call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None
 ) -> HoldState:
-    """Record a request to reuse a result. Only `is_withheld` and `is_undo_forced` of the returned holds are valid."""
+    """Record that a request reuses the result of `success`, and find out whether the result is withheld.
+
+    `parent`, the tool or transaction that makes the request, gets a hold. `conversation` gets none, and is recorded so
+    that it can be notified of an undo. Only `is_withheld` and `is_undo_forced` of the returned state are valid.
+    """
     ledger = call_log.ledger(holds.ledger(to_call_ref(success)))
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
         head = await ledger.append(holds.RepeatRequest(conversation and to_label(conversation), holder))
-    # The `withheld` ledger is a flag, set by closing it. It saves reading all holds in the common case.
-    if not await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed():
+    # The flag is a second, empty ledger, which is set by closing it.
+    may_be_withheld = await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed()
+    if not may_be_withheld:
         return HoldState()
     entries = await ledger.read_records(head or await ledger.fetch_head())
     return holds.fold((record.entry for record in entries), parent_id=None)
 
 
 async def _register_with_parent(call_log: CallLog, success: Committed, parent: Run) -> Holder | None:
-    """List the reused call as nested in `parent`. Return the new holder, or None if the parent's undo has started.
+    """Add the reused call to `parent`'s list of nested calls, and return `parent` as a holder.
 
-    This must be written before the hold, so that the parent's undo finds every hold that it has to release.
+    The parent's undo closes that list and releases its hold on each call in it. A hold that is not listed would be
+    missed, so the list is written first. Return None, meaning no hold, if the list is already closed.
     """
-    lineage = to_label(str(parent.lineage))
+    list_id = to_label(str(parent.lineage))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent.lineage.call_id)
-    # `quiet_ms` is how long the parent's backend requests can still take effect.
-    head = await call_log.ledger(ledgers.nested_calls(lineage)).append(entry, keep_ms=parent.tool.quiet_ms)
+    # Keep the entry at least as long as the parent's backend requests can still take effect.
+    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.quiet_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)
-    return Holder(parent.lineage.call_id, lineage)
+    return Holder(parent.lineage.call_id, list_id)
 
 
 class HoldsLedger:
-    """A cached view of one call's holds. In a preview, updates are applied only in memory."""
+    """Releases one call's holds for a rollback. With `is_preview` (a dry run), it changes only its in-memory copy."""
 
     def __init__(self, call_log: CallLog, loaded: LoadedCall, *, is_preview: bool) -> None:
         self._call_log = call_log
@@ -87,12 +106,16 @@ class HoldsLedger:
         """None if the ledger must be read: initially, and after an unacknowledged append."""
 
     async def update(self, *updates: HoldsUpdate) -> HoldState:
-        """Apply the updates, retrying on conflict, and return the resulting holds."""
+        """Apply the updates in order, and return the resulting holds.
+
+        Each update is evaluated again after every append. It returns None if its entry is now in the ledger. If another
+        writer got there first, it builds a new entry from the holds as they are now.
+        """
         if self._entry_count is None:
             await self._read()
         for update in updates:
             while (entry := update(self._fold_holds())) is not None:
-                await self._append(entry)
+                await self._append_or_reread(entry)
         return self._fold_holds()
 
     def _fold_holds(self) -> HoldState:
@@ -103,33 +126,36 @@ class HoldsLedger:
         self._entries = [record.entry for record in await self._ledger.read_records(head)]
         self._entry_count = 0 if head is None else head.count
 
-    async def _append(self, entry: HoldRelease | ForcedUndo) -> None:
+    async def _append_or_reread(self, entry: HoldRelease | ForcedUndo) -> None:
         """Append the entry, or reread the ledger if another writer got there first."""
         if self._is_preview:
             self._entries.append(entry)
             return
-        count = self._entry_count
-        assert count is not None, "the ledger has been read"
-        self._entry_count = None
+        expected_count = self._entry_count
+        assert expected_count is not None, "the ledger has been read"
+        self._entry_count = None  # if a write below raises, the next update must read what was stored
         if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
             await self._record_last_release(entry.group)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
             await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
-        head = await self._ledger.append(entry, expect=count)
-        # No head means that the log does not support ledgers, so there can be no other holders.
+        head = await self._ledger.append(entry, expect=expected_count)
+        # Without ledgers nobody else can have recorded a hold, so there is no conflict.
         if head is None or head.accepted:
             self._entries.append(entry)
-            self._entry_count = count + 1
+            self._entry_count = expected_count + 1
         else:
             await self._read()
 
-    async def _record_last_release(self, group: str) -> None:
-        """Record that the rollback `group` is about to release the last hold.
+    async def _record_last_release(self, rollback_id: str) -> None:
+        """Add the call to the list of shared calls that this rollback must undo, before releasing the last hold.
 
-        Otherwise a crash right after the release could leave the call with neither a holder nor an undo.
+        A rollback finds a reused call only through its holder. If it crashes after undoing that holder, its next
+        execution would miss the call, which nobody else will undo. A call whose last holder is `OPENER`, the one that
+        originally made it, is an ordinary step of that holder's rollback and is not listed.
         """
         state, call = self._loaded
-        pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None  # the seq of its result
-        entry = holds.LastReleased(call.call_id, call.tool, pointer)
-        await self._call_log.ledger(holds.last_released_ledger(group)).append(entry, keep_ms=UNDO_KEEP_MS)
+        # The call may expire before its undo runs, so store where in the log its result is.
+        result_seq = to_outcome_pointer(state) if self._call_log.expires_by_time else None
+        entry = holds.LastReleased(call.call_id, call.tool, result_seq)
+        await self._call_log.ledger(holds.last_released_ledger(rollback_id)).append(entry, keep_ms=UNDO_KEEP_MS)

@@ -1,11 +1,19 @@
-"""Creates a worker's *tasks*, each of which decides one partition's events, after a rebalance or an abort.
+"""Give a worker the state of its partitions after a rebalance, without reloading those that it already had.
 
-Restoring a partition means waiting for the previous owner's pending offsets, running recovery, and bringing
-`epoch-table` up to date. A task from before the rebalance is *reused* instead if both output topics (`decisions` and
-`epoch-table`) still end with its last commit.
+A *task* holds one partition's state in memory. It consumes the input topics and writes two output topics: `decisions`,
+and `epoch-table`, a changelog of the state. Restoring a task from these can take minutes.
 
-If any task is reused, the remaining (*gained*) partitions are restored after the rebalance, interleaved with
-processing, so that the reused ones do not stall.
+Say a worker had partitions 0 and 1, and a rebalance assigns it 0, 1 and 2. It calls `Restorer` as follows:
+
+1. `restore`, from the consumer's on_assign callback. Tasks 0 and 1 are reused if nobody else has written to their
+   outputs meanwhile. Partition 2 is returned as *gained*: it has no task yet. (If no task is reusable, as at startup,
+   there is no work to hold up, so all partitions are restored right here.)
+2. `fetch_parking_offsets`, to position the consumer at the end of partition 2 for now.
+3. `restore_gained`, from the main loop. It restores partition 2, and between reads calls back into the worker, so that
+   0 and 1 keep being processed.
+
+That callback polls the consumer, so another rebalance can run step 1 *inside* step 3, on the same thread. `restore`
+then decides whether the interrupted restore may continue.
 """
 
 import ctypes
@@ -60,7 +68,7 @@ class GroupPosition(NamedTuple):
     offsets: tuple[int, ...]
     """In INPUT_TOPICS order."""
     checkpoint_seq: int | None
-    """The seq of the preceding checkpoint, from the offset metadata. Legacy releases did not record it."""
+    """How many decisions preceded the transaction that committed the offsets. Legacy releases did not record it."""
 
 
 class Assignment(NamedTuple):
@@ -70,11 +78,12 @@ class Assignment(NamedTuple):
     """The partitions without a task, for `restore_gained`."""
 
 
-class _ActiveRestore(NamedTuple):
-    """A gained partition being restored, with its output topics' high watermarks at the start."""
+class _GainedRestore(NamedTuple):
+    """A `restore_gained` in progress."""
 
     partition: int
     output_ends: dict[tuple[str, int], int]
+    """The output topics' high watermarks before reading began. Empty while waiting for the group's offsets."""
 
 
 def ends_with_last_commit(
@@ -83,8 +92,13 @@ def ends_with_last_commit(
     last_row: CommittedRecord | LogRecord | None,
     output_decoder: OutputDecoder,
 ) -> bool:
-    """Whether the newest committed records of `decisions` and `epoch-table` are those of the task's last commit."""
-    table_seq = task.seq - task.table_backlog.decisions  # `seq` counts decisions, and the table may lag behind them
+    """Whether both output topics end with what this task last committed, so that its state is still current.
+
+    A complete write to either topic ends with a checkpoint, whose `seq` is the number of decisions so far. The one in
+    `decisions` must also match the task's hash of those decisions. The table is written less often, so its checkpoint
+    must be behind by exactly the task's backlog.
+    """
+    table_seq = task.seq - task.table_backlog.decisions
     if last_decision is None:
         return task.seq == table_seq == 0
     try:
@@ -140,24 +154,25 @@ class Restorer:
         self._parameters = parameters
         self._decoders = build_event_decoders(schema_lookup)
         self._output_decoder = OutputDecoder(schema_lookup)
+        self._open_store = open_store
+        self._snapshot_restores = snapshot_restores
+
         self._consumer = consumer
         self._transactions = transactions
         self._sink = sink
         self._admin = admin
         self._reader_config = reader_config
+
+        self._metrics = metrics
+        self._reported_at = 0.0
+
         self._is_stop_requested = should_stop
         self._ignore_stop_until_s = 0.0
-        self._metrics = metrics
-        self._open_store = open_store
-        self._snapshot_restores = snapshot_restores
-        self._reported_at = 0.0
-        self._active_restore: _ActiveRestore | None = None
+        self._gained_restore: _GainedRestore | None = None
+        """Set while `restore_gained` runs. A rebalance cancels that restore by resetting this to None."""
 
     def restore(self, assigned: list[TopicPartition], previous_tasks: dict[int, PartitionTask]) -> Assignment:
         """Reuse what it can of `previous_tasks`, which is emptied. If nothing is reusable, restore all partitions now.
-
-        The group's offsets must be read before the log. That read blocks on a dead worker's open transaction, which
-        could otherwise commit unnoticed.
 
         Raises LogError, ClusterError, FencedError, UsageError or Stopped.
         """
@@ -169,7 +184,7 @@ class Restorer:
         if self._snapshot_restores is not None:
             self._snapshot_restores.stop(exclude=tasks)
         if not tasks or not self._can_resume_restore(partitions):
-            self._active_restore = None
+            self._gained_restore = None  # cancel the `restore_gained` that this rebalance interrupted, if any
         if tasks:
             _trim_heap()
             return Assignment(tasks, set(tasks), [partition for partition in partitions if partition not in tasks])
@@ -206,11 +221,11 @@ class Restorer:
 
     def _can_resume_restore(self, partitions: list[int]) -> bool:
         """Whether the partition whose restore this rebalance interrupted is still assigned and unchanged."""
-        active = self._active_restore
+        active = self._gained_restore
         if active is None or not active.output_ends or active.partition not in partitions:
             return False
         partition, ends = active
-        self._wait_for_group_offsets([partition])
+        self._wait_for_group_offsets([partition])  # only to let another worker's open transaction end
         return fetch_high_watermarks(self._admin, self._output_topics, [partition]) == ends
 
     def fetch_parking_offsets(self, gained: list[int]) -> list[TopicPartition]:
@@ -224,28 +239,32 @@ class Restorer:
     def restore_gained(
         self, partition: int, offsets_config: dict[str, Any], serve: Callable[[], bool]
     ) -> PartitionTask:
-        """Restore a partition, calling `serve` between reads to run the others. It must leave no transaction open.
+        """Restore a gained partition, calling `serve` between reads to process the other partitions.
 
-        Raises the errors of `restore`, including Stopped if `serve` returns False or a rebalance invalidates the work.
+        `serve` must leave no transaction open, because the restore may commit its own. Raises the errors of `restore`,
+        including Stopped if `serve` returns False or a rebalance cancels the restore.
         """
 
-        def should_stop() -> bool:
-            return not serve() or self._active_restore is None
+        def serve_and_check_stop() -> bool:
+            return not serve() or self._gained_restore is None
 
-        self._active_restore = _ActiveRestore(partition, output_ends={})
+        self._gained_restore = _GainedRestore(partition, output_ends={})
         try:
-            position = self._wait_for_offsets_in_thread(partition, offsets_config, should_stop)
+            position = self._wait_for_offsets_in_thread(partition, offsets_config, serve_and_check_stop)
             output_ends = fetch_high_watermarks(self._admin, self._output_topics, [partition])
-            self._active_restore = _ActiveRestore(partition, output_ends)
-            return self._restore_with_quota_retry(partition, position, should_stop)
+            self._gained_restore = _GainedRestore(partition, output_ends)
+            return self._restore_with_quota_retry(partition, position, serve_and_check_stop)
         finally:
-            self._active_restore = None
+            self._gained_restore = None
             _trim_heap()
 
     def _wait_for_offsets_in_thread(
         self, partition: int, config: dict[str, Any], should_stop: Callable[[], bool]
     ) -> GroupPosition:
-        """Wait in a thread with another consumer, because a dead worker's offsets stay pending for many seconds."""
+        """Like `_wait_for_group_offsets`, but keep calling `should_stop`, which processes the other partitions.
+
+        A dead worker's offsets stay pending for many seconds, so the request runs in a thread with its own consumer.
+        """
         topic_partitions = [TopicPartition(topic, partition) for topic in self._topics.input_topics]
         while True:
             executor = futures.ThreadPoolExecutor(1, "group offsets")
@@ -264,21 +283,25 @@ class Restorer:
     def _restore_with_quota_retry(
         self, partition: int, position: GroupPosition, should_stop: Callable[[], bool]
     ) -> PartitionTask:
-        was_throttled = self._transactions.pacer.quota_rate is not None
+        """Restore the partition, and retry once if writing the table ran into a broker quota that was not yet known.
+
+        `quota_rate` is None until the broker throttles the producer. Once it is known, the table is written in smaller
+        transactions. Failing instead would not help, since a restarted process would have forgotten the rate.
+        """
+        was_quota_known = self._transactions.pacer.quota_rate is not None
         try:
-            return self._restore(partition, position, should_stop)
+            return self._restore_partition(partition, position, should_stop)
         except TransactionAbortedError as error:
-            if was_throttled or self._transactions.pacer.quota_rate is None:
+            if was_quota_known or self._transactions.pacer.quota_rate is None:
                 raise ClusterError(f"could not complete the table of partition {partition}: {error}") from None
-        # Retry now that the pacer knows the quota. A restarted process would hit it in the same way.
         position = self._wait_for_group_offsets([partition])[partition]
         return self._restore_with_quota_retry(partition, position, should_stop)
 
     def verify_after_abort(self, task: PartitionTask) -> PartitionTask:
-        """Check a rolled-back task against the log, and return the task to continue with.
+        """Return the task to continue with after the worker has aborted a transaction and reset `task` in memory.
 
-        That is usually the same task. If part of the aborted transaction is visible, the partition is restored, which
-        can raise TransactionAbortedError again.
+        That is usually the same task. But a delayed commit request for the previous transaction can commit part of the
+        aborted one. The partition is then restored from the log, which can raise TransactionAbortedError again.
         """
         partition = task.partition_id
         last_decisions, last_rows = self._fetch_last_outputs([partition], should_stop=lambda: False)
@@ -286,7 +309,8 @@ class Restorer:
             return task
         self._ignore_stop_until_s = time.monotonic() + _STOP_GRACE_S
         log.warning("the log has a part of the transaction that was aborted", partition=partition)
-        return self._restore(partition, self._wait_for_group_offsets([partition])[partition], self._should_stop)
+        position = self._wait_for_group_offsets([partition])[partition]
+        return self._restore_partition(partition, position, self._should_stop)
 
     def _require_colocated_inputs(self, assigned: Iterable[TopicPartition]) -> None:
         """Raise UsageError if a partition's inputs are split between members, unless partitions were added."""
@@ -309,6 +333,12 @@ class Restorer:
         return bool(find_extra_partitions(self._admin, self._topics))
 
     def _wait_for_group_offsets(self, partitions: list[int]) -> dict[int, GroupPosition]:
+        """Return the group's offsets, once no transaction has any pending. Call this before reading the output topics.
+
+        The previous owner may have left a transaction open. If that committed after the outputs were read, this worker
+        would decide the same inputs again. A transaction includes its input offsets, and the broker does not return
+        offsets that are pending, so this request waits until the transaction has ended.
+        """
         if not partitions:
             return {}
         inputs = [TopicPartition(topic, partition) for partition in partitions for topic in self._topics.input_topics]
@@ -325,7 +355,9 @@ class Restorer:
                 raise Stopped
         return {partition: parse_group_position(self._topics, partition, committed) for partition in partitions}
 
-    def _restore(self, partition: int, position: GroupPosition, should_stop: Callable[[], bool]) -> PartitionTask:
+    def _restore_partition(
+        self, partition: int, position: GroupPosition, should_stop: Callable[[], bool]
+    ) -> PartitionTask:
         started_at = time.monotonic()
         recovered = Recovery(
             partition,

@@ -1,7 +1,15 @@
-"""A pool of server sessions, one per account, for undoing calls whose original server has exited.
+"""Start MCP servers to undo calls whose original server has exited.
 
-An undo must run with the environment and credentials of the client that made the call. These come from the client's
-`Handshake`, and are kept only in memory. After a restart, an account's undos wait until one of its clients connects.
+An editor creates an issue through the proxy and quits, which ends its MCP server. To undo that call, the proxy daemon
+needs a new server with the same credentials. The log has no credentials, only a *digest* of the client's environment
+that identifies its account. So:
+
+1. Whenever a client connects, the daemon calls `register_client`. It keeps the client's `Handshake` (its environment
+   and credentials) in memory, under that digest.
+2. An undo calls `get_session` with the digest of its call. That starts a server from the handshake, or reuses one.
+3. `_evict` closes the server when no undo has requested it for a while.
+
+After the daemon restarts, an account's undos therefore wait until one of its clients connects again.
 """
 
 import asyncio
@@ -32,7 +40,7 @@ class NoClientError(EpochfenceError):
 
 class _KnownClient(NamedTuple):
     handshake: Handshake
-    session: Session
+    original_session: Session
 
 
 def _is_anonymous(client: _KnownClient) -> bool:
@@ -40,77 +48,86 @@ def _is_anonymous(client: _KnownClient) -> bool:
 
 
 class _UndoSession(NamedTuple):
+    """A session with a server of this pool, and what that server was started from."""
+
     session: Session
-    server: ServerConfig
+    config: ServerConfig
     handshake: Handshake
 
 
 class UndoSessionPool:
-    """The undo sessions of one config, keyed by the digest of the account's environment."""
+    """The undo sessions for one configured server, by digest."""
 
     def __init__(self, server: ServerConfig) -> None:
-        self._server = server
-        self._clients: dict[str, _KnownClient] = {}
+        self._config = server
+        self._client_by_digest: dict[str, _KnownClient] = {}
         """Each account's latest client, under each of the account's digests. Ordered from oldest to newest."""
         self._sessions: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._idle_timers: dict[Session, asyncio.TimerHandle] = {}
         self._tasks = RunningTasks()
 
-    def register_client(self, server: ServerConfig, environment: str, handshake: Handshake, session: Session) -> None:
-        """Store a new client's credentials, and use its config from now on."""
-        self._server = server
-        # Besides `environment`: the digest that releases up to 0.4.0 stored, and that of all variables ("" if unused).
-        for digest in (session.account.legacy_environment, session.account.full_environment or None, environment):
+    def register_client(self, server: ServerConfig, logged_digest: str, handshake: Handshake, session: Session) -> None:
+        """Store a new client's credentials under each digest that an undo may request, and adopt its server config."""
+        self._config = server
+        legacy_digest = session.account.legacy_environment  # in calls logged by releases up to 0.4.0
+        exact_digest = session.account.full_environment or None  # of all variables, for calls still in memory
+        for digest in (legacy_digest, exact_digest, logged_digest):
             if digest is not None:
-                self._clients.pop(digest, None)
-                self._clients[digest] = _KnownClient(handshake._replace(stderr=None, inherited_fds=()), session)
-        while len(self._clients) > _MAX_CLIENTS:
-            oldest = next(iter(self._clients))
-            del self._clients[oldest]
+                self._client_by_digest.pop(digest, None)
+                client = _KnownClient(handshake._replace(stderr=None, inherited_fds=()), session)
+                self._client_by_digest[digest] = client
+        while len(self._client_by_digest) > _MAX_CLIENTS:
+            oldest = next(iter(self._client_by_digest))
+            del self._client_by_digest[oldest]
             self._locks.pop(oldest, None)
 
-    async def get_session(self, environment: str | None) -> Session:
-        """Return a session with the account's credentials. Pass None for a 0.2.0 call, which stored no account.
+    async def get_session(self, digest: str | None) -> Session:
+        """Return a session with the credentials of the account that `digest` identifies.
 
         Raises NoClientError if the account is unknown, and EpochfenceError, ServerGoneError or TimeoutError if the
         server fails to start. The next undo tries again.
         """
-        if environment is None:
-            accounts = {client.session.account.environment for client in self._clients.values()}
-            environment = accounts.pop() if len(accounts) == 1 else None
-        elif self._server.account == []:
-            # `account = []` declares that all clients share one account, but signed-in users are still kept separate.
-            newest_first = reversed(self._clients.items())
-            usable = (digest for digest, client in newest_first if digest == environment or _is_anonymous(client))
-            environment = next(usable, None)
-        if environment is None or environment not in self._clients:
+        if digest is None:
+            digest = self._legacy_find_only_account()
+        elif self._config.account == []:
+            digest = self._find_newest_in_shared_account(digest)
+        if digest is None or digest not in self._client_by_digest:
             raise NoClientError(_NO_CLIENT_MESSAGE)
-        async with self._locks.setdefault(environment, asyncio.Lock()):
-            client = self._clients[environment]
-            cached = self._sessions.get(environment)
+        async with self._locks.setdefault(digest, asyncio.Lock()):
+            client = self._client_by_digest[digest]
+            cached = self._sessions.get(digest)
             if cached is not None and self._is_reusable(cached, client):
                 session = cached.session
             else:
                 session = await self._start_session(client)
-                self._sessions[environment] = _UndoSession(session, self._server, client.handshake)
+                self._sessions[digest] = _UndoSession(session, self._config, client.handshake)
             if session in self._idle_timers:
                 self._idle_timers[session].cancel()
             self._idle_timers[session] = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._evict, session)
             return session
 
+    def _find_newest_in_shared_account(self, call_digest: str) -> str | None:
+        """Return the digest of the newest client that may undo the call, given the setting `account = []`.
+
+        That setting declares that all clients share one account, so another client's credentials will do. Those of a
+        signed-in user are personal, however, and are used only for that user's calls.
+        """
+        newest_first = reversed(self._client_by_digest.items())
+        return next((digest for digest, client in newest_first if digest == call_digest or _is_anonymous(client)), None)
+
     def _is_reusable(self, cached: _UndoSession, client: _KnownClient) -> bool:
-        return cached.session.is_alive and cached.server == self._server and cached.handshake == client.handshake
+        return cached.session.is_alive and cached.config == self._config and cached.handshake == client.handshake
 
     async def _start_session(self, client: _KnownClient) -> Session:
         """Start a server with the client's environment, and initialize it with the client's protocol version."""
-        server = create_server(self._server, client.handshake)
+        server = create_server(self._config, client.handshake)
         await server.start()
         session = Session(server, fence=PassThrough(), write_to_client=None)
         relay_task = self._tasks.spawn(session.relay())
         try:
             async with timeout(_HANDSHAKE_TIMEOUT_S):
-                await initialize_session(session, client.session)
+                await initialize_session(session, client.original_session)
         except BaseException:
             await session.close()
             relay_task.cancel()
@@ -124,3 +141,8 @@ class UndoSessionPool:
 
     async def close(self) -> None:
         await asyncio.gather(*(self._evict(session) for session in list(self._idle_timers)))
+
+    def _legacy_find_only_account(self) -> str | None:
+        """Guess the digest for a call from release 0.2.0, which logged none: that of the only known account."""
+        digests = {client.original_session.account.environment for client in self._client_by_digest.values()}
+        return digests.pop() if len(digests) == 1 else None
