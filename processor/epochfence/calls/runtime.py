@@ -1,8 +1,27 @@
-"""`Calls`, the per-process runtime that runs fenced calls, undoes aborted ones and rolls back conversations.
+"""`Calls`, the per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
 
-It wires this package together for `Fence` and the MCP proxy. In its public names, `Ended` is the result of a call,
-`TakenBack` is a rollback report, "take back" means roll back and "give up" means abort. A `Call` handles one request, a
-`Run` is one execution of a tool. After a timeout, a *finishing* call is completed by lookup or retry, not undone.
+If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So each call
+is recorded in a durable log (*opened*) before its tool runs. If it is later *aborted*, by a timeout or a cancellation,
+a background worker (the *compensator*) sees that in the log and runs the tool's undo.
+
+This class connects the parts that do this work. `Fence` and the MCP proxy use it as follows:
+
+1. `Calls.open` builds the parts and starts the compensator.
+2. `start` gives each request a `Call` and a task of its own, so that it can outlive a cancelled caller. The `Call`
+   waits for conflicting calls, opens the call and runs the tool.
+3. `wait` returns the result, an `Ended`. `run` combines steps 2 and 3.
+4. Later, `undo` and `rollback` can reverse successful calls, and `unseen` lists what the model has yet to be told.
+5. On exit, `_drain` waits for running tools, and then the compensator stops.
+
+A caller can leave early in three ways. What happens depends on how far its request has got:
+
+| the caller           | still queued | open                                        | succeeded   |
+|----------------------|--------------|---------------------------------------------|-------------|
+| is cancelled         | dropped      | continues; aborted with `undo_if_cancelled` | stays       |
+| calls `stop_waiting` | dropped      | the same, and the caller gets its state     | stays       |
+| calls `take_back`    | dropped      | aborted                                     | rolled back |
+
+All three go through `_detach_caller`. An abort then passes through `_apply_cancellation`, `give_up` and `_write_abort`.
 """
 
 import asyncio
@@ -131,18 +150,25 @@ class Calls:
     """
 
     def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
-        self.log = shared.call_log
-        self.unfinished = shared.open_calls
-        self._services = shared
+        services, recovery = shared, caretaker
+        self.log = services.call_log
+        self.unfinished = services.open_calls
+        self._services = services
         self._tools = tools
-        self.recovery = caretaker
-        self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.rollback)
-        self._compensations = CompensationRunner(shared, tools, caretaker, self._rollbacks)
+        self.recovery = recovery
+        self._rollbacks = Rollbacks(self.log, services.agent, self.unfinished, services.rollback)
+        self._compensations = CompensationRunner(services, tools, recovery, self._rollbacks)
         self._task_by_call: dict[Call, asyncio.Task[Ended]] = {}
+
+        # Shutdown: set by `_drain` and `plan_close`.
         self._is_closing = False
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
+
+        # Done once per runtime.
         self._has_warned_of_key_expiry = False
         self._has_checked_ledgers = False
+
+        # Transactions and rollbacks are logged as calls too, so each needs a tool.
         self._builtin_tools = {
             kind: Tool(shared.agent + kind, _noop_undo, settle_ms=0, target=lambda _: None)
             for kind in (TRANSACTION, ROLLBACK)
@@ -224,6 +250,7 @@ class Calls:
     def running(self) -> list[tuple[str, str | None]]:
         """Return (tool name, call_id if open) for each call waiting or running in this process. Thread-safe."""
         requests = [(call.request.tool.name, call.call_id) for call in self._task_by_call.copy()]
+        # A `Run` is one execution of a tool. After a timeout, it can still be going when its request has returned.
         runs = self.unfinished.runs.copy().values()
         active = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_running}
         calls = [*requests, *active.difference(requests)]
@@ -262,12 +289,12 @@ class Calls:
             raise ConnectionClosedError
         if request.labels:
             validate_labels(request.labels, request.tool.name)
-        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label marks the call as finishing
+        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
             limit = MAX_USER_LABELS - 1
             raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
         if request.before is not None and not request.resources:
             raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
-        call = Call(self._services, request, self._apply_cancellation)
+        call = Call(self._services, request, on_open=self._apply_cancellation)
         self._task_by_call[call] = self._services.spawn(self._run(call))
         return Started(call, self._task_by_call[call])
 
@@ -294,8 +321,10 @@ class Calls:
             await asyncio.wait([request.task])
             if request.task.cancelled():
                 return None
-            request = request.task.result()
-        outcome, run = request
+            outcome, run = request.task.result()
+        else:
+            outcome, run = request
+        # The tool may have succeeded before the abort. `run` is None if this request only reused another's result.
         if isinstance(outcome, Committed) and run is not None:
             report = await self.undo(run.call_id, wait=False, asking=[ancestor.call_id for ancestor in run.chain])
             if report.undone:
@@ -307,9 +336,10 @@ class Calls:
         self._services.spawn(self.take_back(request))
 
     async def stop_waiting(self, request: Started | Ended) -> Ended | None:
-        """Stop waiting for a finishing call. It continues, and its outcome is reported to the conversation later.
+        """Stop waiting for a call with `in_doubt="finish"`. Return its current state, or None if no call was opened.
 
-        Return its current state, or None if no call was opened.
+        Such a call is not undone after a timeout, but completed by a late result, a lookup or a retry. It continues,
+        and its outcome is reported to the conversation later.
         """
         if isinstance(request, Ended):
             return request
@@ -339,9 +369,7 @@ class Calls:
         try:
             await require_write_access(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_checked_ledgers:
-                # Query a dummy ledger to fail early if the processor does not support ledgers.
-                await self.log.ledger(attempts_ledger(CallRef("", 0))).require_head('in_doubt="finish"')
-                self._has_checked_ledgers = True
+                await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.run())
             if call.request.identity.is_key and call.request.tool.name != self._builtin_tools[TRANSACTION].name:
                 self._warn_if_keys_expire_soon(self.log.retention_ms)
@@ -352,8 +380,21 @@ class Calls:
                 tool = call.request.tool.name.removeprefix(self._services.agent)
                 stopwatch.record(self.log.source, tool, call, None if call_result is None else call_result.outcome)
 
+    async def _require_ledger_support(self) -> None:
+        """Fail before the tool runs if `in_doubt="finish"` could not record its attempts.
+
+        They go in a ledger, an append-only list in the log. A processor that is held at an older rules version during
+        an upgrade has no ledgers. Querying any ledger reveals that.
+        """
+        dummy_ledger = self.log.ledger(attempts_ledger(CallRef("", 0)))
+        await dummy_ledger.require_head('in_doubt="finish"')
+        self._has_checked_ledgers = True
+
     async def say_how_long_keys_last(self) -> None:
-        """Warn if keys expire in under a week. If the retention is not known yet, the first keyed call warns."""
+        """Warn if the log expires deduplication keys in under a week.
+
+        If its retention is not known yet, the first call with a key warns instead.
+        """
         if isinstance(connection := self.log.connection, KnowsRetention):
             with suppress(EpochfenceError, TimeoutError):
                 async with timeout(_RETENTION_QUERY_TIMEOUT_S):
@@ -369,27 +410,36 @@ class Calls:
             )
 
     def _apply_cancellation(self, call: Call) -> None:
-        """If the caller has cancelled, abort its open call, or let a finishing call continue without it."""
+        """Act on the flags that `_detach_caller` has set, if any.
+
+        The caller may leave while the call is being opened, when there is no call_id to abort yet. So the `Call`
+        invokes this again once it is open.
+        """
         if call.should_abort and call.call_id is not None:
             self.give_up(call.call_id)
         elif call.is_cancelled:
-            call.detach_finishing_call()
+            call.detach_finishing_call()  # does nothing unless `in_doubt="finish"`
 
     def give_up(self, call_id: str) -> None:
-        """Abort an open call. If its tool runs in this process, the result is withheld until the abort is logged."""
+        """Abort an open call in the background.
+
+        A tool that runs in this process waits for `cancel_task` before it logs its result. Otherwise the result could
+        overtake the abort, and the effect would stay.
+        """
         run = self.unfinished.runs.get(call_id)
         if run is None or run.cancel_task is None:
-            cancel_task = self._services.spawn(self._cancel(call_id))
+            cancel_task = self._services.spawn(self._write_abort(call_id))
             if run is not None:
                 run.cancel_task = cancel_task
                 run.apply(RunEvent.ABORTED)
 
-    async def _cancel(self, call_id: str) -> None:
+    async def _write_abort(self, call_id: str) -> None:
         """Write the abort to the log, retrying through outages unless the runtime is closing."""
         while True:
             try:
                 state = require_known(await self.log.planner.cancel(call_id))
-                # A finishing call that already timed out would still keep a late result, so abort that too.
+                # The call may have timed out before this cancellation. With `in_doubt="finish"` it would then still
+                # accept a late result, which `abort_call` prevents.
                 if isinstance(state, Compensating | Escalated):
                     tool_call = await self.log.fetch_tool_call(call_id, state.incarnation)
                     state = await abort_call(self.log, state, tool_call)
@@ -419,7 +469,7 @@ class Calls:
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
     ) -> TakenBack:
-        """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark.
+        """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark from `unseen`.
 
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
@@ -448,11 +498,15 @@ class Calls:
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> conversations.Unseen:
-        """Return the updates since `bookmark`: calls missing from the history, new outcomes and rollbacks.
+        """Return what the model has not been told: calls missing from its history, new outcomes and rollbacks.
 
-        `is_lost` receives each request's ledger entry and returns whether its result is missing from the message
-        history. `within` is the tool or transaction that encloses the caller. Pass the calls that are then reported to
-        the model to `record_told`. `head` saves a fetch of the ledger, and `reader` is the caller's exclusive run.
+        Afterwards, pass the calls that were reported to the model to `record_told`.
+
+        - `bookmark`: a cursor into the conversation's list of calls, from the previous result of this method.
+        - `is_lost`: receives each request's entry in that list, and returns whether the history lacks its result.
+        - `within`: the tool or transaction that encloses the caller.
+        - `head`: the current end of the list, if the caller has already fetched it.
+        - `reader`: the caller's agent run, if the conversation allows only one at a time.
         """
         timeout_ms = self._services.wait_timeout_ms
         parent_ids = [] if within is None else [run.lineage.call_id for run in within.chain]
@@ -470,7 +524,7 @@ class Calls:
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
         """Record that these missing calls and new outcomes from `unseen` were reported to the model.
 
-        Once a finishing call's result is reported, an identical request counts as a new call. A call without a final
-        outcome is reported again later.
+        With `in_doubt="finish"`, an identical request counts as a new call once the result is reported. A call without
+        a final outcome is reported again later.
         """
         await conversations.record_reported(self.log, self._services.agent, conversation, told)

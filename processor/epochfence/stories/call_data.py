@@ -1,16 +1,23 @@
-"""The fields and queries of a view: what is known about one tool call. The subclass `CallView` fills them in.
+"""What is known about one tool call, as shown in alerts and audit reports.
 
-The fields are flat and their order is fixed, because the public subclass `Story` exposes them in its constructor, its
-pickles and the publisher's file.
+The log has a series of decisions about each call. The subclass `CallView` reads them and fills in these fields. For a
+booking that times out:
 
-Terms used in the public fields:
-- answer: the tool's result. given up: aborted, which triggers the undo.
-- finishing: forward recovery, in which a *fence* (an agent's runtime) completes a call in doubt instead of undoing it.
-- OK: a Compensation event that closes the call, sent by a successful undo, an operator or a fence.
-- kept: aborted, but closed with its effect left in place.
-- reported effect: one that the tool reported after the call had committed, and for which no undo was dispatched.
+| what happens            | `state`      | fields that are set                        |
+|-------------------------|--------------|--------------------------------------------|
+| the call opens          | RUNNING      | `tool`, `arguments`, `opened_at_ms`        |
+| it is aborted           | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
+| its result arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
+| its undo fails once     | BEING_UNDONE | `undo_failures`, `undo_error`              |
+| its undo succeeds       | UNDONE       | `closed_by`                                |
 
-A successful call is rolled back by a separate call. `with_undo` merges the two views.
+An aborted call can also end as KEPT, with its effect left in place. Either an operator (`Closer.PERSON`) chooses that,
+or the agent's runtime (`Closer.FENCE`) accepts a late success, which it does for tools with `in_doubt="finish"`.
+
+A call that has succeeded is rolled back by a second call, with its own `CallData`. `with_undo` merges the two.
+
+The fields are flat and their order is fixed, because the public subclass `Story` exposes them in its constructor and in
+stored data.
 """
 
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -34,6 +41,7 @@ class CallData:
 
     call_id: str
     incarnation: int | None = None
+    """The offset of the ToolCall event that opened the call. It tells apart calls that reuse one id."""
     tool: str = ""
     state: State = State.RUNNING
     labels: dict[str, str] = field(default_factory=dict)
@@ -57,14 +65,15 @@ class CallData:
     undo_error: str | None = None
     """The undo's latest error."""
     has_undo: bool = True
-    """False if the ToolCall or a compensator reported that the tool has no undo."""
+    """False if the ToolCall or the process that runs undos reported that the tool has no undo."""
     is_reported: bool = False
-    """Whether the tool has reported an effect after the commit, and no undo was sent since."""
+    """Whether the tool reported an effect after the call had closed, and no undo was requested since."""
     is_only_flagged: bool = False
-    """Whether a reported effect must be undone manually, as rules version 1 decided it or dropped the arguments."""
+    """Whether that effect must be undone by hand: it was logged under rules version 1, or `lost_arguments` is set."""
     resolved_by: str | None = None
     """The unverified name that an operator gave with `resolve --done` or `--keep`."""
     note: str | None = None
+    """That operator's comment."""
     undo_call_id: str | None = None
     """The call that rolls back this successful call."""
     holds_up_others: bool = False
@@ -74,16 +83,19 @@ class CallData:
     log_options: str = ""
     """The CLI options that select this log, such as `--log file:shop.epochfence`."""
     seq: int = 0
-    """The `seq` of the last decision applied."""
+    """The sequence number, within its partition, of the last decision applied."""
     has_state: bool = False
     """False while `state` is only the default."""
 
     _: KW_ONLY
 
-    # Protocol state, copied from the latest decision.
+    # Copied from the latest decision.
     status: Status | None = None
+    """The processor's own status of the call. `state` is the interpretation for users."""
     live_epoch: int = 0
-    unsettled: bool = False  # a late effect awaits its undo
+    """A counter that rises when an attempt is abandoned. Results from earlier epochs are rejected as late."""
+    unsettled: bool = False
+    """Whether an effect that was reported late still awaits its undo."""
 
     @property
     def conversation(self) -> str | None:
@@ -109,15 +121,15 @@ class CallData:
 
     did_not_start: bool = False
     is_finishing: bool = False
-    """Whether a fence is waiting for the call's result instead of undoing it."""
+    """Whether the runtime is to complete the call after a timeout (`in_doubt="finish"`) instead of undoing it."""
     answer_source: FinishedBy | None = None
     """How a success was obtained after the outcome had been unknown."""
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
-    """Whether a fence accepted that success as the call's result."""
+    """Whether the runtime accepted that success as the call's result."""
     kept_answer_seq: int | None = None
-    """For a call kept by a fence, the `seq` of the decision whose `dispatch.evidence` holds the result."""
+    """If the runtime kept the call, the `seq` of the decision whose `dispatch.evidence` holds the result."""
 
     @property
     def has_tool(self) -> bool:
@@ -136,7 +148,7 @@ class CallData:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the caller has stopped waiting, but a fence is still waiting for the result."""
+        """Whether the caller has stopped waiting, but the runtime is still waiting for the result."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
@@ -146,7 +158,7 @@ class CallData:
 
     @property
     def finished_by(self) -> FinishedBy | None:
-        """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
+        """How `in_doubt="finish"` obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_finished:
             return None
         return self.answer_source or FinishedBy.LATE_ANSWER
@@ -158,11 +170,11 @@ class CallData:
     undo_failure: UndoFailure | None = None
     """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
-    """When the undo last failed. `exclude` keeps it out of the publisher's file."""
+    """When the undo last failed. `exclude` keeps it out of the file in which calls are saved for publishing."""
     closed_by: Closer | None = None
-    """Who sent the OK that closed the live epoch, if the view has seen one."""
+    """Who closed the aborted call: its undo, an operator or the runtime. Reset when a new epoch starts."""
     has_needed_a_person: bool = False
-    """Whether the call was escalated since it opened, or since a late effect reopened it."""
+    """Whether the call was escalated to an operator since it opened, or since a late effect reopened it."""
 
     @property
     def kept_by(self) -> Closer | None:
@@ -176,24 +188,26 @@ class CallData:
         """The reason, if the undo reported that retrying cannot help now."""
         if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
             return None
-        return (self.undo_error or "").partition(": ")[2]
+        return (self.undo_error or "").partition(": ")[2]  # the format is "kind: reason"
 
     @property
     def can_be_undone(self) -> bool:
         """False if the tool has no undo, or the only remaining effect belongs to a nested call without one."""
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
-    # ---- an effect that is reported after the commit, with `orphans = REPORT` ----------------------------------------
+    # ---- an effect that is reported after the call has closed --------------------------------------------------------
+    # A slow request can land after its undo. With `orphans = REPORT`, the processor then requests no second undo, and
+    # leaves the effect to an operator. `is_reported` and `is_only_flagged` above belong to this case too.
 
     reported_in_epoch: int | None = None
     """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
     was_not_final: bool = False
-    """Whether a success was reported after the compensator's OK."""
+    """Whether a success was reported after an undo had closed the call."""
     has_arguments: bool = False
     lost_arguments: bool = False
-    """Whether the arguments were dropped on commit, as happens under rules version 1."""
+    """Whether the processor dropped the arguments, which an undo needs, on closing the call. Rules version 1 does."""
 
-    # ---- the whole view ----------------------------------------------------------------------------------------------
+    # ---- unpickling, matching and merging ----------------------------------------------------------------------------
 
     def __setstate__(self, state: tuple[dict[str, Any] | None, dict[str, Any]]) -> None:
         """Unpickle, using the defaults for fields that an older release did not have."""
@@ -204,17 +218,22 @@ class CallData:
 
     def is_about(self, decision: Decision) -> bool:
         """Whether a decision with this call_id belongs to this call, and not to a later call with the same id."""
+        # A decision without a status concerns no existing call, so it is no sign that the id has been reused.
         return decision.status is None or decision.incarnation == self.incarnation
 
     def is_continued_by(self, decision: Decision) -> bool:
-        """Like `is_about`, but also exclude the first decision of any call.
+        """Like `is_about`, but also exclude the first decision of any call, whose `call_seq` is 1.
 
-        This tests `call_seq`, because cancelled calls have no incarnation to tell them apart.
+        Calls that were cancelled before they opened have no incarnation, so only this tells two of them apart.
         """
         return decision.call_seq != 1 and self.is_about(decision)
 
     def with_undo(self, undo: "CallData") -> Self:
-        """Return this successful call's view merged with that of the call that rolls it back."""
+        """Return this successful call's data merged with that of the call that rolls it back.
+
+        FAILED means that `undo` had no effect or never started, so the success is unchanged. An undo function that
+        raises shows as BEING_UNDONE or NEEDS_A_PERSON instead.
+        """
         if not self.is_success or undo.state is State.FAILED:
             return self
         return replace(

@@ -1,16 +1,22 @@
-"""Restore lost tool calls and add notices to a LangChain message history.
+"""Puts tool results that a crash has lost back into a LangChain message history.
 
-A call is *lost* if the log has it but the history lacks its result, as after a crash. A restored result must pass
-through all other middleware (for redaction, say), but one middleware cannot invoke another's hooks. So the result is
-replayed through the graph:
+Suppose that `book_flight` succeeds, and the process dies before LangGraph saves the result. The model would book again.
+epochfence's log still has the result, but it cannot simply be inserted: it must pass through the application's other
+middleware (for redaction, say), and one middleware cannot invoke another's hooks. So it is *replayed* through the
+graph.
 
-1. Instead of calling the model, the model node returns a *replay message*: an AIMessage that requests the lost calls.
-2. The graph routes them to the tools. Each fenced tool returns its recorded result without running.
-3. The model node runs again, reorders the messages (see `ordering`), adds the notice and calls the model.
+Each time the model node executes, the middleware in `agents/langchain.py` creates a `ModelNodeRun`, compares its
+`history` with the log, and passes what is missing to `set_additions`. Then:
 
-A result is restored *in place* if the history still has the original call. The *bookmark* is a cursor into the
-conversation's log, saved in the graph state and on each model reply. `History` describes the messages to the
-`restoring` module, which returns the additions as `Restored`.
+1. If calls are missing, `start_replay` builds an AIMessage that requests them. The node returns this *replay message*
+   instead of calling the model.
+2. The graph routes it to the tools. There `is_replayed_call` and `find_replayed_call` make each tool return its
+   recorded result without running.
+3. The model node executes again, with nothing left to replay. `build_model_input` puts the messages in a valid order
+   for the model. After the model's reply, `finish` returns the state update that stores this order.
+
+Whatever cannot be shown as a tool result is described to the model in a *notice*, an added text message. If the
+provider rejects the replayed calls in step 3, `fall_back_to_notice` turns them into a notice for a second attempt.
 """
 
 from collections.abc import Collection, Sequence
@@ -38,7 +44,7 @@ from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import TurnIds
-from epochfence.agents.restoring import Restored
+from epochfence.agents.restoring import History, Restored
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
@@ -52,58 +58,81 @@ with extra("langchain"):
 
 _MAX_AGENTS = 1024
 
+# The kinds of a replay message and its results. A turn begins with a user message.
+_REPLAYED_FROM_THIS_TURN = MessageKind.RESTORED
+_REPLAYED_FROM_EARLIER_TURN = MessageKind.EARLIER
+
 _PENDING_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
 """Calls between steps 1 and 3, by fence, agent and tool_call_id.
 
 They are held here because their results must not enter the graph state before the hooks have run.
 """
 
-_REPLAYED_IDS_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
-_STARTED_RUNS: "WeakSet[object]" = WeakSet()
+_REPLAYED_IDS_BY_EXCLUSIVE_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
+_GRAPH_RUNS_WITH_REPLY: "WeakSet[object]" = WeakSet()
 
 
 class ModelNodeRun:
-    """One execution of the model node. Fetch the additions for `history` and pass them to `set_additions` first."""
+    """One execution of the model node. A graph run (one `invoke` or `stream`) usually has several."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = to_messages(get_messages(state))
-        self._stable_count = count_stable_prefix(self._stored)  # leading messages already in final order
+        self._stable_count = count_stable_prefix(self._stored)
+        """How many leading messages an earlier execution has put in final order. Only the rest is rearranged."""
         self._config = config
         self._pending_replays = _PENDING_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
         self._agent_key = get_agent_key(config)
-        self._rejected: list[BaseMessage] = []
-        """Restored messages that the model provider rejected."""
-        self._run_key = _get_run_key()
-        is_first_request = self._run_key not in _STARTED_RUNS
-        bookmark = get_bookmark(state)
-        if is_first_request and TurnIds.of_run(
-            config.get("configurable"), own_id=None
-        ):  # the application gave turn ids
-            # Use the bookmark on the messages: an edit may have removed some that the state's bookmark covers.
-            bookmark = None
-        history = describe_messages(self._stored, bookmark, config, tools, self._stable_count)
-        # `bypassed` lists results that may be a user's refusal to approve a call. That resumes the graph as a new run,
-        # so it can only precede a run's first request.
-        if not is_first_request:
-            history = replace(history, bypassed=())
-        self.history = replace(history, begins_run=is_first_request and not self._filter_tail(MessageKind.RESTORED))
+        self._graph_run_key = _get_graph_run_key()
+        self.history = self._describe_history(state, tools)
+
+        # Updated by `set_additions` and `fall_back_to_notice`.
         self.additions = Restored()
+        """What the history lacks: entire `calls`, results for calls that it has (`in_place`), and a notice (`note`)."""
         self._is_unchanged = False
         """Whether the stored messages can be sent as they are."""
+        self._rejected: list[BaseMessage] = []
+        """Replayed messages that the model provider rejected."""
+
+    def _describe_history(self, state: Any, tools: Collection[str] | None) -> History:
+        """Describe the stored messages in the framework-independent form that is compared with the log."""
+        is_first_request = self._graph_run_key not in _GRAPH_RUNS_WITH_REPLY
+        # The bookmark says how much of the log the history already reflects. It is saved in the state and on each
+        # model reply. An application that passes turn ids may have removed messages since the last graph run, as when
+        # a user edits one. The state's bookmark would then be too far ahead, so None selects that of the last reply.
+        bookmark = get_bookmark(state)
+        if is_first_request and _has_turn_ids(self._config):
+            bookmark = None
+        history = describe_messages(self._stored, bookmark, self._config, tools, self._stable_count)
+        if not is_first_request:
+            # `bypassed` lists results that may be a user's refusal to approve a call. Asking for approval ends a graph
+            # run and the user's response starts a new one, so no refusal can appear in the middle of a run.
+            history = replace(history, bypassed=())
+        # After a replay, this is still the first model request, but an earlier execution has handled the run's start.
+        begins_run = is_first_request and not self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN)
+        return replace(history, begins_run=begins_run)
 
     def set_additions(self, additions: Restored) -> None:
-        """Store the additions, plus the notices still due for calls that were just replayed."""
-        notices = _collect_notices(self._filter_tail(MessageKind.EARLIER))
-        history_text = "\n".join(self.history.said) if notices else ""  # the user and tool messages
-        due = [notice for notice in notices if notice not in history_text]
-        # A call that the history also has with another result ("Stopped") needs a notice that links the two.
-        due += _collect_notices(self._filter_tail(MessageKind.RESTORED), only_with_other_result=True)
-        self.additions = additions.with_lines(due)
+        """Store what the history lacks. Call this before any other method."""
+        self.additions = additions.with_lines(self._collect_due_notices())
         recent = self._stored[self._stable_count :]
         self._is_unchanged = _are_identical(self._arrange(recent), recent)
 
-    def _filter_tail(self, *kinds: MessageKind) -> list[BaseMessage]:
-        """Filter what follows the last model reply. Restored calls are RESTORED in this turn, or EARLIER before it."""
+    def _collect_due_notices(self) -> list[str]:
+        """Return the notices about calls that were just replayed, which step 1 saved on the replay message.
+
+        The history no longer lacks these calls, but two kinds still need an explanation:
+
+        - A call from an earlier turn, unless the history already has its notice.
+        - A call from this turn that the history also has with another result, such as "Stopped". Without a notice, it
+          would look like two calls.
+        """
+        notices = _collect_notices(self._filter_since_last_reply(_REPLAYED_FROM_EARLIER_TURN))
+        user_and_tool_text = "\n".join(self.history.said) if notices else ""
+        due = [notice for notice in notices if notice not in user_and_tool_text]
+        from_this_turn = self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN)
+        return due + _collect_notices(from_this_turn, only_with_other_result=True)
+
+    def _filter_since_last_reply(self, *kinds: MessageKind) -> list[BaseMessage]:
         tail = ordering.get_tail(wrap_messages(self._stored[self._stable_count :]))
         return [message.item for message in tail if message.kind in kinds]
 
@@ -117,14 +146,8 @@ class ModelNodeRun:
         description of the call instead of the result.
         """
         pending = self._pending_replays.get(self._agent_key, {})
-        replayed_ids: Collection[str] = pending
-        run = find_exclusive_run(self._config)  # set if a conversation's newer run supersedes its older ones
-        if run is not None:
-            # Ignore replays started by a superseded run. Count this run's own, and those whose results are the last
-            # messages in the state, as happens after an interrupt.
-            results: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
-            trailing_ids = {result.tool_call_id for result in results}
-            replayed_ids = pending.keys() & trailing_ids.union(_REPLAYED_IDS_BY_RUN.get(run, ()))
+        exclusive_run = find_exclusive_run(self._config)
+        replayed_ids = self._find_replayed_ids(pending, exclusive_run)
         missing = [*self.additions.in_place, *self.additions.calls]
         lost = [call for call in missing if call.tool_call_id not in replayed_ids]
         calls = [call for call in lost if call.error is None and call.name not in return_direct_tools]
@@ -132,15 +155,29 @@ class ModelNodeRun:
             return None
         calls = _group_by_turn(calls)[0]  # the next execution of the node replays the other group
         self._pending_replays[self._agent_key] = pending | {call.tool_call_id: call for call in calls}
-        if run is not None:
-            _REPLAYED_IDS_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
+        if exclusive_run is not None:
+            _REPLAYED_IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
         return _build_replay_message(calls, self.additions.in_place)
+
+    def _find_replayed_ids(self, pending: dict[str, MissedCall], exclusive_run: ExclusiveRun | None) -> Collection[str]:
+        """Return the tool_call_ids that have had their one replay. Normally these are all the pending ones.
+
+        With an `exclusive_run`, a conversation's newer run supersedes the older one, which may stop between steps 1 and
+        2. Its replay must then be repeated. So a replay counts only if this run started it, or if its result is among
+        the last stored messages, as after a LangGraph interrupt.
+        """
+        if exclusive_run is None:
+            return pending
+        results: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
+        trailing_ids = {result.tool_call_id for result in results}
+        return pending.keys() & trailing_ids.union(_REPLAYED_IDS_BY_EXCLUSIVE_RUN.get(exclusive_run, ()))
 
     def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
         """Step 3: return the messages to send. Other middleware may have filtered `messages`."""
         if self._is_unchanged and _are_identical(messages, self._stored):
             return list(messages)
         messages = to_messages(messages)
+        # The stable messages end just before a model reply. Compare that reply too, to confirm the boundary.
         has_same_prefix = messages[: self._stable_count + 1] == self._stored[: self._stable_count + 1]
         stable_count = self._stable_count if has_same_prefix else 0
         return [*messages[:stable_count], *self._arrange(messages[stable_count:])]
@@ -156,20 +193,20 @@ class ModelNodeRun:
         return list(map(unwrap_message, arranged))
 
     def fall_back_to_notice(self) -> bool:
-        """Replace restored calls with a notice after the provider rejected them. Return False if that is impossible."""
-        restored = self._filter_tail(MessageKind.RESTORED, MessageKind.EARLIER)
-        if self._rejected or not self._is_editable or not (restored or self.additions.calls):
+        """Replace replayed calls with a notice after the provider rejected them. Return False if that is impossible."""
+        replayed = self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN, _REPLAYED_FROM_EARLIER_TURN)
+        if self._rejected or not self._is_editable or not (replayed or self.additions.calls):
             return False
-        self._rejected = restored
+        self._rejected = replayed
         self._is_unchanged = False
-        self.additions = self.additions.as_note().with_lines(_collect_notices(restored))
+        self.additions = self.additions.as_note().with_lines(_collect_notices(replayed))
         return True
 
     def finish(self) -> list[Any]:
         """Return the state update that makes the stored messages match what the model received."""
         self._pending_replays.pop(self._agent_key, None)
-        if self._run_key is not None:
-            _STARTED_RUNS.add(self._run_key)
+        if self._graph_run_key is not None:
+            _GRAPH_RUNS_WITH_REPLY.add(self._graph_run_key)
         if not self._is_editable:
             return [message.item for message in self._build_missing_messages(wrap_messages(self._stored))]
         if self._is_unchanged:
@@ -189,7 +226,10 @@ class ModelNodeRun:
         return all(message.id for message in self._stored[self._stable_count :])
 
     def _build_missing_messages(self, messages: list[WrappedMessage]) -> list[WrappedMessage]:
-        """Build the results, bridge, notice and calls still missing at step 3, in append order."""
+        """Build the messages that no replay has supplied, in append order.
+
+        Providers require a result for every tool call, so a call for which the log has none gets a placeholder.
+        """
         in_place = {call.tool_call_id: call for call in self.additions.in_place}
         added: list[BaseMessage] = []
         for tool_call in reversed(ordering.find_unanswered_calls(messages)):
@@ -207,12 +247,17 @@ class ModelNodeRun:
         return wrap_messages([hide_from_message_stream(message, self._config) for message in added])
 
     def _build_fallback_result(self, call: MissedCall) -> ToolMessage:
+        """Return the call's error, or else its description. The real result is withheld, as no hook has seen it."""
         if call.error is not None:
             return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
         return _build_tool_message(call.name, call.tool_call_id, self.additions.left_out(call), is_error=False)
 
 
-def _get_run_key() -> object:
+def _has_turn_ids(config: RunnableConfig) -> bool:
+    return bool(TurnIds.of_run(config.get("configurable"), own_id=None))
+
+
+def _get_graph_run_key() -> object:
     """Identify the graph run by its stream writer, as runs have no id. Return None outside a graph."""
     try:
         return get_stream_writer()
@@ -240,10 +285,10 @@ def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     return [group for group in (earlier, current) if group]
 
 
-def _collect_notices(restored: Sequence[BaseMessage], *, only_with_other_result: bool = False) -> list[str]:
+def _collect_notices(replayed: Sequence[BaseMessage], *, only_with_other_result: bool = False) -> list[str]:
     replay_metadata = [
         message.response_metadata[REPLAY_KEY][call["id"]]
-        for message in restored
+        for message in replayed
         for call in getattr(message, "tool_calls", ())
     ]
     return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_with_other_result]

@@ -1,25 +1,27 @@
-"""Pure rules for which calls a rollback undoes, and in which order.
+"""Chooses which tool calls a rollback undoes, and in which order. Does no I/O.
 
-- A *keyed* call is shared by all requests with the same key, and is reference-counted through *holds*. Its *opener*
-  (the conversation or parent call that made it) holds it, as does each parent call that reused its result.
-- A *lineage* is the id of the ledger (a list in the log) of a parent's nested calls. Its undo first closes the ledger.
-- A *suspended* run stopped to ask for user input. A later run resumes it under the same lineage.
+Undoing everything that a conversation did would be wrong, because calls can be shared. Suppose that two `book_trip`
+calls, A and B, each call `buy_visa` with the same deduplication key. A buys the visa and B reuses the result. Rolling
+back A must keep the visa, which B still needs. Rolling back B as well must undo it.
 
-Rules:
+So a call with a key is reference-counted. Each reference is a *hold*. The conversation or parent call that made the
+call (A, its *opener*) has one, and so has each parent call that reused it (B). The rules are:
 
-1. Rolling back a call releases one hold. A call without a key is undone right away, and a keyed call when its last hold
-   is released.
-2. Undoing a call closes its nested-call ledger and releases every call in it, whether opened or reused.
-3. A keyed call is rolled back entirely or not at all. Its nested calls are undone only with it, or at the request of
-   its own running tool.
+1. Rolling back a keyed call releases one hold, and the last release undoes it. A call without a key is undone at once.
+2. Undoing a parent rolls back every call nested in it, whether it opened or reused that call.
+3. A keyed call is undone entirely or not at all, or else B could reuse a result whose effect is partly gone. Its nested
+   calls are undone only with it, or at the request of its own running tool.
 4. Calls are undone newest first.
 
-Example: trips A and B both call `buy_visa` with the same key. Rolling back A keeps the visa. Rolling back B as well
-undoes it.
+`PlanLoader` drives the planning in a loop:
 
-`build_plan` does no I/O. It lists the reads and writes that it needs in `pending`, and `PlanLoader` performs them and
-calls it again until nothing is pending. Every write depends only on inputs that can no longer change, so planning is
-safe to repeat after a crash or to run in two processes at once.
+- It calls `build_plan` with the user's selection (`RollbackScope`) and with what it has read so far (`PlanInputs`).
+- `_PlanBuilder.build` walks down from the selected calls. Where it needs a read or a write, it adds that to `PendingIO`
+  and skips the branch.
+- The loader performs this I/O and plans again from scratch. Once nothing is pending, the steps are final.
+
+Every write depends only on inputs that can no longer change, so planning is safe to repeat after a crash or to run in
+two processes at once.
 """
 
 from collections import deque
@@ -47,7 +49,7 @@ _NO_LINEAGE = ""
 
 
 class CallListing(NamedTuple):
-    """A reference to a call, taken from an entry in a conversation's or parent call's ledger."""
+    """An entry in a *ledger*: the append-only list, stored in the log, of a conversation's or a parent's calls."""
 
     call_id: str
     tool: str = ""
@@ -60,19 +62,27 @@ class CallListing(NamedTuple):
 
 
 class LoadedCall(NamedTuple):
-    """A call that may have an effect, or a suspended run that may have made nested calls."""
+    """A call that may have left something to undo: its current state, and the event that opened it."""
 
     state: OpenedState
     call: ToolCall
 
     @property
     def lineage(self) -> str:
+        """The id of the ledger that lists this call's nested calls.
+
+        Undoing the call begins by closing that ledger, so that no nested call can be added behind the plan's back.
+        """
         return self.call.labels.get(LINEAGE_LABEL) or to_label(str(to_call_ref(self.state)))
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the run stopped to ask for user input. Other settled failures are loaded as NO_EFFECT instead."""
-        return isinstance(self.state, Failed) and not self.state.unsettled  # unsettled: an effect is still being undone
+        """Whether the tool stopped to ask for user input. It has no effect itself, but its nested calls may.
+
+        A later call resumes it and inherits its lineage. The log records a suspension as a failure. The loader turns
+        every other failure into NO_EFFECT, unless it is `unsettled`, which means that a late effect awaits its undo.
+        """
+        return isinstance(self.state, Failed) and not self.state.unsettled
 
     @property
     def is_keyed(self) -> bool:
@@ -84,7 +94,7 @@ class MissingCall(Enum):
     """Why there is no `LoadedCall` for a call_id."""
 
     NO_EFFECT = auto()
-    EXPIRED = auto()
+    EXPIRED = auto()  # the log no longer retains enough to undo it
 
 
 @dataclass
@@ -93,7 +103,7 @@ class PlanInputs:
 
     calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
-    """By lineage: the run that resumed a suspended one."""
+    """By lineage: the call that resumed a suspended one."""
     nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
     """By lineage: the calls in a closed ledger, oldest first."""
     is_closed: dict[str, bool] = field(default_factory=dict)
@@ -101,7 +111,10 @@ class PlanInputs:
     holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id. `should_undo` means that all were released or overridden."""
     last_released: Sequence[CallListing] | None = ()
-    """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
+    """Calls whose last hold this plan has released, or None if that list must be read from the log.
+
+    It matters only if a holder is already undone, so it starts empty. The loader sets None when a call is missing.
+    """
 
 
 class ScopeKind(Enum):
@@ -114,13 +127,13 @@ class ScopeKind(Enum):
 class RollbackScope(NamedTuple):
     kind: ScopeKind
     group: str = ""
-    """The rollback's own call_id, or the parent's lineage for NESTED_CALLS."""
+    """The plan's id, stored with its releases: the rollback's call_id, the parent's lineage, or "" for ONE_CALL."""
     listed: Sequence[CallListing] = ()
     """The selected calls, oldest first."""
     requester_ids: Collection[str] = ()
     """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
-    """Earlier rollbacks of the conversation whose saved outcome pointers (see `retention`) are still valid."""
+    """For the loader: earlier rollbacks of the conversation, which saved where to find calls that expired since."""
     replaced: Sequence[CallListing] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls."""
 
@@ -137,7 +150,7 @@ class UndoStep(NamedTuple):
     parent_lineage: str | None = None
     """Set if the parent call is being undone too."""
     group: str = UNORDERED
-    """A rollback's call_id or a parent's lineage. The audit checks that a group's calls are undone newest first."""
+    """The rollback (call_id) or parent (lineage) whose calls the audit expects to be undone newest first."""
 
     @property
     def order(self) -> Order:
@@ -212,10 +225,16 @@ class _AncestorCheck(Enum):
 
 
 class _Candidate(NamedTuple):
+    """A call that the walk has reached, and that may become an `UndoStep` with these fields."""
+
     listed: CallListing
     position: _EntryOrder
     group: str
     parent_lineage: str | None = None
+
+    @property
+    def is_ordered(self) -> bool:
+        return self.group != UNORDERED
 
 
 def _to_candidates(
@@ -230,6 +249,8 @@ def _to_candidates(
 
 
 class _PlanBuilder:
+    """One pass over the inputs. A method with `request` in its name returns None if it had to add pending I/O."""
+
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
         self._inputs = inputs
@@ -244,13 +265,14 @@ class _PlanBuilder:
 
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
-            # Load the requester, because it may have resumed a suspended run.
+            # Loading a requester adds it to `resumed_by` if it resumed a suspended call. Rule 3 needs to know that.
             self._get_or_request_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
             self._release_nested_calls(self._scope.group, _EntryOrder(), is_ordered=True)
         for candidate in self._selected.values():
             self._release_selected(candidate)
-        self._resume_last_releases()
+        self._queue_last_released()
+        # Undoing a reused call releases its own nested calls, which can add to the queue.
         while self._reused_calls:
             self._release_reused(*self._reused_calls.popleft())
         newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.listed.call_id], reverse=True)
@@ -265,31 +287,37 @@ class _PlanBuilder:
             return
         ancestor_check = self._check_keyed_ancestor(loaded)
         if ancestor_check is _AncestorCheck.UNBLOCKED:
-            self._release_owned(candidate, loaded)
+            self._release_as_opener(candidate, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(candidate, loaded, ancestor_check)
 
-    def _release_owned(self, candidate: _Candidate, loaded: LoadedCall) -> None:
-        """Release the opener's hold, and schedule the undo unless the call has a blocker or another holder.
-
-        A suspended run has no effect of its own. Its nested calls are released unless a later run has resumed it.
-        """
+    def _release_as_opener(self, candidate: _Candidate, loaded: LoadedCall) -> None:
+        """Roll back a call on behalf of the conversation or parent that opened it."""
         if loaded.is_suspended:
+            # Only its nested calls can have effects. Once it is resumed, they belong to the call that resumed it.
             if loaded.lineage not in self._inputs.resumed_by:
-                self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=bool(candidate.group))
+                self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=candidate.is_ordered)
         elif (blocker := _find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
         elif not loaded.is_keyed:
             self._schedule_undo(candidate, loaded)
         elif self._scope.kind is ScopeKind.ONE_CALL and loaded.call.call_id in self._selected:
             self._override_holds(candidate, loaded)
-        elif (holds := self._request_release(loaded, OPENER)) is not None:
-            if holds.was_shared:
-                candidate = candidate._replace(group=UNORDERED)  # another request may undo it, at any time
-            if holds.should_undo or self._has_undo_started(loaded.lineage):
-                self._schedule_undo(candidate, loaded)
-            else:
-                self._set_step(candidate, loaded, _find_hold_blocker(holds))
+        else:
+            self._release_opener_hold(candidate, loaded)
+
+    def _release_opener_hold(self, candidate: _Candidate, loaded: LoadedCall) -> None:
+        """Undo a keyed call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
+        holds = self._request_release(loaded, opener=OPENER)
+        if holds is None:
+            return
+        if holds.was_shared:
+            # Another holder's rollback may undo the call at any time, so this plan cannot promise an order.
+            candidate = candidate._replace(group=UNORDERED)
+        if holds.should_undo or self._get_or_request_undo_started(loaded.lineage):
+            self._schedule_undo(candidate, loaded)
+        else:
+            self._set_step(candidate, loaded, _find_hold_blocker(holds))
 
     def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Request that all holds on a keyed call be ended, and schedule its undo once they are."""
@@ -299,11 +327,11 @@ class _PlanBuilder:
         else:
             self._schedule_undo(candidate, loaded)
 
-    def _resume_last_releases(self) -> None:
-        """Queue the calls whose last hold was released by an earlier run of this plan.
+    def _queue_last_released(self) -> None:
+        """Queue the calls whose last hold this plan released before it was interrupted.
 
-        The plan that releases the last hold must undo the call. After a crash the holder may already be undone, so the
-        traversal alone would no longer reach the call.
+        Suppose that it released B's hold on the visa, undid B and crashed. It must still undo the visa. But B now has
+        no effect, so the walk stops at B and never reaches the visa.
         """
         if self._inputs.last_released is None:
             self._pending.needs_last_released = True
@@ -311,14 +339,23 @@ class _PlanBuilder:
         for listed in self._inputs.last_released:
             loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), UNORDERED))
             if loaded is not None:
-                self._reused_calls.append((loaded, _NO_LINEAGE))
+                self._reused_calls.append((loaded, _NO_LINEAGE))  # no hold is left to release
 
     def _release_reused(self, loaded: LoadedCall, lineage: str) -> None:
-        """Release a parent's hold on a call that it reused. Undo the call if this plan released the last hold."""
+        """Release the hold of the parent `lineage` on a call that it reused.
+
+        Whether this plan then undoes the call depends on who released the last hold:
+
+        - Nobody yet: no.
+        - This plan: yes.
+        - Another plan, for another holder: no, that plan undoes it.
+        - Another plan, for this same parent: yes if this is a repeated request to roll back the parent, which covers
+          the same calls as the first. No if this is the parent's own undo (NESTED_CALLS).
+        """
         call = loaded.call
         if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
             return
-        holds = self._request_release(loaded, opener=None, lineage=lineage)
+        holds = self._request_release(loaded, lineage=lineage)
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
@@ -326,12 +363,18 @@ class _PlanBuilder:
         is_repeated_request = self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.lineage == lineage
         if is_released_by_this_plan or is_repeated_request:
             listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
-            self._schedule_undo(_Candidate(listed, _EntryOrder(call.occurred_at_ms, (0,)), UNORDERED), loaded)
+            # Sort it by when it was opened, not by when it was reused. Its entry number at the opener is unknown.
+            position = _EntryOrder(call.occurred_at_ms, numbers=(0,))
+            self._schedule_undo(_Candidate(listed, position, UNORDERED), loaded)
 
     def _request_release(
-        self, loaded: LoadedCall, opener: Holder | None, lineage: str = _NO_LINEAGE
+        self, loaded: LoadedCall, *, opener: Holder | None = None, lineage: str = _NO_LINEAGE
     ) -> HoldState | None:
-        """Request the release of the opener's or lineage's hold, and of stale holds. Return None while pending."""
+        """Release the hold of either the `opener` or the parent `lineage`, and return the holds that remain.
+
+        This takes several passes: one reads the holds, the next releases this hold, and later ones release stale holds,
+        which would otherwise keep the call forever.
+        """
         call_id = loaded.call.call_id
         holds = self._inputs.holds.get(call_id)
         if holds is None:
@@ -342,14 +385,15 @@ class _PlanBuilder:
         holders = sorted(holds.holders, key=str)
         released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
         if not released and OPENER not in holds.holders:
-            # There may be thousands of holders. Stop at the first live one, which is enough to keep the call.
-            released = list(takewhile(self._is_stale_holder, holders))
+            # One live hold is enough to keep the call, and there may be thousands. So look for stale ones only after
+            # the opener has let go, and stop at the first live one.
+            released = list(takewhile(self._check_holder_is_stale, holders))
         if not released:
             return holds
         self._pending.releases.setdefault(call_id, []).extend(released)
         return None
 
-    def _is_stale_holder(self, holder: Holder) -> bool:
+    def _check_holder_is_stale(self, holder: Holder) -> bool:
         """Whether the holder has no effect or its undo has started. An expired holder may still be live.
 
         Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
@@ -361,14 +405,14 @@ class _PlanBuilder:
         lineage = holder.lineage
         if lineage is None and isinstance(loaded, LoadedCall):
             lineage = loaded.lineage
-        return lineage is not None and self._has_undo_started(lineage) is True
+        return lineage is not None and self._get_or_request_undo_started(lineage) is True
 
     # ---- rule 2: undoing a call releases its nested calls ------------------------------------------------------------
 
     def _schedule_undo(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         self._ids_to_undo.add(loaded.call.call_id)
         self._set_step(candidate, loaded, blocker=None)
-        is_ordered = bool(candidate.group) or self._scope.kind is ScopeKind.ONE_CALL
+        is_ordered = candidate.is_ordered or self._scope.kind is ScopeKind.ONE_CALL
         self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
 
     def _release_nested_calls(self, lineage: str, position: _EntryOrder, *, is_ordered: bool) -> None:
@@ -388,21 +432,32 @@ class _PlanBuilder:
 
     def _release_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
         call_id = loaded.call.call_id
-        # A resumed run is listed after its nested calls, so they may already be scheduled. Just record their parent.
+        # A call that resumed a suspended one is listed after the nested calls that it inherited. Those may therefore be
+        # scheduled already, and lack only their parent.
         if call_id in self._ids_to_undo:
             self._steps[call_id] = self._steps[call_id]._replace(parent_lineage=candidate.parent_lineage)
             return
+        # If the scope also lists this call directly, it keeps the position and group that it has there.
         selected = self._selected.get(call_id)
         if selected is not None and selected.listed.is_owned(loaded.call):
             candidate = selected._replace(parent_lineage=candidate.parent_lineage)
         if not is_ordered:
             candidate = candidate._replace(group=UNORDERED)
-        self._release_owned(candidate, loaded)
+        self._release_as_opener(candidate, loaded)
 
     # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
 
     def _check_keyed_ancestor(self, loaded: LoadedCall) -> Blocker | _AncestorCheck:
-        """Walk up to the nearest keyed ancestor. It blocks this call, unless an undo has started along the path."""
+        """Return a blocker if undoing this call alone would remove a part of a keyed call (rule 3).
+
+        Walk up through the parents. The first of these decides:
+
+            a parent that is not read yet              PENDING
+            the tool that requested the rollback       UNBLOCKED: a tool may undo its own nested calls
+            a keyed parent that is not suspended       blocked
+            an expired parent, in a ROLLBACK           blocked: it may have had a key and holders
+            no parent, or any other missing parent     UNBLOCKED
+        """
         path = [loaded]
         blocker = None
         while blocker is None:
@@ -421,10 +476,11 @@ class _PlanBuilder:
                 if parent.is_keyed and not parent.is_suspended:
                     blocker = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id)
             elif parent is MissingCall.EXPIRED and self._scope.kind is ScopeKind.ROLLBACK:
-                blocker = Blocker(NotUndoneReason.EXPIRED)  # it may have had a key, and holders
+                blocker = Blocker(NotUndoneReason.EXPIRED)
             else:
                 return _AncestorCheck.UNBLOCKED
-        undos_started = [self._has_undo_started(link.lineage) for link in path]
+        # If this call or a parent on the path is already being undone, blocking cannot keep the keyed call intact.
+        undos_started = [self._get_or_request_undo_started(link.lineage) for link in path]
         if any(undos_started):
             return _AncestorCheck.UNBLOCKED
         return _AncestorCheck.PENDING if None in undos_started else blocker
@@ -439,8 +495,8 @@ class _PlanBuilder:
             self._pending.calls[listed.call_id] = listed
         return loaded
 
-    def _has_undo_started(self, lineage: str) -> bool | None:
-        """Whether the lineage's ledger is closed. If that is unknown, add a pending read and return None."""
+    def _get_or_request_undo_started(self, lineage: str) -> bool | None:
+        """Return whether a call's undo has started, which shows in its ledger being closed."""
         is_closed = self._inputs.is_closed.get(lineage)
         if is_closed is None:
             self._pending.ledgers_to_read[lineage] = None

@@ -1,7 +1,15 @@
-"""Decides batches of events for a file log, each in one SQLite transaction.
+"""The core of the processor for a log that is stored in a SQLite file instead of Kafka.
 
-`Decider` owns the file and its partitions; server.py passes it events and archive commands. `SteadyClock` keeps a jump
-of the wall clock from expiring or timing out calls too early.
+Clients send events, such as "this call has timed out". The processor answers each with a *decision*, such as "undo it".
+server.py drives a `Decider`: `decide` stores a batch of events and their decisions in one transaction, `poll_timeouts`
+creates the events for overdue calls, and `run_archive_command` removes old data.
+
+If the machine's clock jumped a year ahead by mistake, open calls would time out and closed ones expire. So three times
+are kept apart:
+
+    now_ms           the wall clock                                         stamps the records
+    steady_ms        the wall clock without recent forward jumps            finds overdue calls
+    stream_time_ms   a partition's newest timestamp, capped by steady_ms    expires closed calls; never goes back
 """
 
 import json
@@ -67,7 +75,7 @@ class Decider:
                 partition_ids = range(self.topic_metadata.partition_count)
                 self._partitions = [FilePartition(n, self._log, parameters, lookup, grace_ms) for n in partition_ids]
                 self._clock = SteadyClock(self._log.get_metadata(_CLOCK_KEY))
-                self._clock.now_ms(wall_clock_ms(), since_boot_ms())
+                self._clock.update(wall_clock_ms(), since_boot_ms())
                 self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
                 self._saved_jump = self._clock.pending_jump
             self._run_transaction(self._partitions, self._catch_up)
@@ -128,13 +136,14 @@ class Decider:
         self, partitions: list[FilePartition], append_events: Callable[[int], object]
     ) -> list[DecisionRecord]:
         now_ms, decisions = wall_clock_ms(), list[DecisionRecord]()
-        steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
+        steady_ms = self._clock.update(now_ms, since_boot_ms())
         jump = self._clock.pending_jump
         try:
             with self._log.transaction():
                 append_events(now_ms)
                 for partition in partitions:
                     decisions += partition.flush(steady_ms)
+                # The next processor must know when a clock jump was first seen, or it would start the wait again.
                 if jump != self._saved_jump:
                     self._log.set_metadata(_CLOCK_KEY, self._clock.to_json())
         except BaseException:
@@ -172,21 +181,24 @@ class Decider:
     ) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Expire a batch of old calls. The result is the time before which records may be archived.
 
-        A replay must expire the same calls, so the expiry is recorded in the log as two no-op queries per partition:
-        1. The first query's checkpoint shortens the retention.
-        2. The second query expires calls under that retention, and its checkpoint restores the configured one.
+        Calls cannot simply be deleted, because replaying the log must lead to the same state. They expire by one rule
+        only: a `flush` that has new decisions drops the calls that closed before `stream_time_ms - retention_ms`. It
+        also logs the parameters, which apply from the next flush on. So each partition gets two no-op events:
+
+        1. The flush of the first logs a retention that reaches back exactly to the cutoff.
+        2. The flush of the second expires calls under that retention, and logs the configured one again.
+
+        A log with a fixed retention keeps it throughout. There the events only advance the time of idle partitions.
 
         All of this is one commit. So no other event sees the short retention, and no partition retains a call whose
         undo has expired in another.
         """
         now_ms, configured = wall_clock_ms(), self._parameters
         if trust_clock:
-            self._clock = SteadyClock(saved_state=None)
-        steady_ms = min(now_ms, self._clock.now_ms(now_ms, since_boot_ms()))
+            self._clock = SteadyClock(saved_state=None)  # a new clock accepts any jump
+        steady_ms = min(now_ms, self._clock.update(now_ms, since_boot_ms()))
         has_fixed_retention = configured.retention_ms != RETAIN_UNTIL_ARCHIVED_MS
-        age_ms = max(older_than_ms, configured.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS)
-        cutoff_ms = archiving.find_safe_cutoff_ms(self._log, self._output_decoder, max(0, steady_ms - age_ms))
-        batch_cutoff_ms = cutoff_ms if has_fixed_retention else archiving.find_batch_cutoff_ms(self._log, cutoff_ms)
+        final_cutoff_ms, batch_cutoff_ms = self._find_cutoffs_ms(steady_ms, older_than_ms, has_fixed_retention)
         decisions: list[DecisionRecord] = []
         try:
             with self._log.transaction():
@@ -195,14 +207,31 @@ class Decider:
                 for partition in self._partitions:
                     retention_ms = max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
                     shortened = configured._replace(retention_ms=retention_ms)
-                    for parameters in (configured if has_fixed_retention else shortened, configured):
+                    temporary = configured if has_fixed_retention else shortened
+                    for parameters in (temporary, configured):
                         partition.configure(parameters)
                         partition.append_event(*self._build_noop_query(partition.partition_id, now_ms), now_ms)
                         decisions += partition.flush(steady_ms)
                         partition.on_commit()
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
-        return ArchiveCommandResult(has_more=batch_cutoff_ms < cutoff_ms, result=batch_cutoff_ms), decisions
+        return ArchiveCommandResult(has_more=batch_cutoff_ms < final_cutoff_ms, result=batch_cutoff_ms), decisions
+
+    def _find_cutoffs_ms(self, steady_ms: int, older_than_ms: int, has_fixed_retention: bool) -> tuple[int, int]:
+        """Return the closing times before which calls expire: in the end, and in this batch.
+
+        The times are in this order:
+
+            batch cutoff   <=   final cutoff        <=   age cutoff      <=   steady_ms
+            fits in one         spares calls that        old enough to
+            transaction         are still needed         be archived
+        """
+        min_age_ms = self._parameters.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS
+        age_cutoff_ms = max(0, steady_ms - max(older_than_ms, min_age_ms))
+        final_cutoff_ms = archiving.find_safe_cutoff_ms(self._log, self._output_decoder, age_cutoff_ms)
+        if has_fixed_retention:  # the retention alone determines what expires, so there are no batches
+            return final_cutoff_ms, final_cutoff_ms
+        return final_cutoff_ms, archiving.find_batch_cutoff_ms(self._log, final_cutoff_ms)
 
     def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
         event = build_archive_query(partition_id, self.topic_metadata.partition_count, now_ms)
@@ -219,7 +248,7 @@ class Decider:
     def poll_timeouts(self) -> list[EventToAppend]:
         """Return the watchdog's Timeout events for overdue calls."""
         now_ms = wall_clock_ms()
-        steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
+        steady_ms = self._clock.update(now_ms, since_boot_ms())
         events = [event for partition in self._partitions for event in partition.poll_timeouts(now_ms, steady_ms)]
         return [EventToAppend(0, TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event)) for event in events]
 
@@ -244,7 +273,7 @@ def since_boot_ms() -> int:
 def to_steady_ms(log: LogFile, wall_ms: int) -> int:
     """Convert a recent wall clock time to the log's SteadyClock."""
     now_ms = wall_clock_ms()
-    return wall_ms - max(0, now_ms - SteadyClock(log.get_metadata(_CLOCK_KEY)).now_ms(now_ms, since_boot_ms()))
+    return wall_ms - max(0, now_ms - SteadyClock(log.get_metadata(_CLOCK_KEY)).update(now_ms, since_boot_ms()))
 
 
 class _ClockJump(NamedTuple):
@@ -273,12 +302,13 @@ class SteadyClock:
     def to_json(self) -> str:
         return json.dumps([self._offset_ms, self.pending_jump])
 
-    def now_ms(self, wall_ms: int, since_boot_ms: int) -> int:
+    def update(self, wall_ms: int, since_boot_ms: int) -> int:
         """Update the clock with these readings and return its time."""
         offset_ms = wall_ms - since_boot_ms
         if self._offset_ms is None or offset_ms - self._offset_ms <= _JUMP_TOLERANCE_MS:
             self._offset_ms, self.pending_jump = offset_ms, None
         elif self.pending_jump is None or abs(offset_ms - self.pending_jump.offset_ms) > _JUMP_TOLERANCE_MS:
+            # A new forward jump. Keep the old offset until this one has lasted long enough.
             self.pending_jump = _ClockJump(offset_ms, since_boot_ms)
         elif since_boot_ms - self.pending_jump.seen_ms >= _JUMP_CONFIRMATION_MS:
             self._offset_ms, self.pending_jump = offset_ms, None

@@ -1,18 +1,21 @@
-"""Derives a client's account from its credentials, so that keys and undos never cross accounts.
+"""Works out which backend account a client of the MCP proxy uses.
 
-An HTTP server identifies a client by its headers. A subprocess server inherits the client's whole environment and
-working directory, and the proxy cannot know which parts matter. Unless the config lists them in `account`, variables
-are classified by name:
+Suppose that two editors share the proxy, each with its own `GITHUB_TOKEN`. Neither may receive the other's results, and
+an undo must run with the credentials that made the call. So the daemon calls `identify_account` for each client.
 
-1. Terminal or process details, such as `SHLVL`, do not affect the account. An undo still gets the original client's
-   values while the daemon has them.
-2. Credentials and addresses, such as `GITHUB_TOKEN`, identify the account (`Account.name`).
-3. All others, and the working directory, might matter (`Account.environment`). Clients that differ in them do not
-   receive each other's results, repeat each other's calls, or run each other's undos.
+That is simple if the config lists the identifying variables in `account`, or if the server uses HTTP and so sees only
+headers. But a subprocess server inherits the client's whole environment and working directory, and the proxy must guess
+from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict:
 
-A JWT is replaced by the user it names, so refreshing it keeps the account. `Account.stable_name` omits secrets, so it
-also survives the rotation of opaque tokens (see `account_keys`). Only short scrypt digests are stored, which makes weak
-passwords hard to brute-force.
+| digest           | covers                    | such as      | conclusion                                       |
+|------------------|---------------------------|--------------|--------------------------------------------------|
+| stable_name      | non-secret identifiers    | GITHUB_ORG   | equal: perhaps one account, with a rotated token |
+| name             | also credentials          | GITHUB_TOKEN | different: two accounts                          |
+| environment      | also whatever may matter  | PWD, TZ      | equal: one account, so results may be shared     |
+| full_environment | also terminal details     | SHLVL        | equal: the exact environment, best for an undo   |
+
+A JWT counts as the user that it names, so refreshing it keeps the account. `full_environment` stays in memory. The
+others are stored, so they use scrypt, which makes weak passwords hard to brute-force.
 """
 
 import hashlib
@@ -26,7 +29,7 @@ from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environmen
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest
 
-_PROCESS_VARIABLE = re.compile(  # class 1
+_IRRELEVANT_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|OLDPWD|SHLVL|SHELL|LANG|LANGUAGE|LC_(ALL|CTYPE)|COLUMNS|LINES|WINDOWID|EDITOR|VISUAL"
     r"|PAGER|PS[1-4]|LS_COLORS|COLORTERM|COLORFGBG|TERM|TERM_PROGRAM(_VERSION)?|I?TERM_SESSION_ID|TMUX_PANE|GPG_TTY"
     r"|SSH_(TTY|CLIENT|CONNECTION|AUTH_SOCK|AGENT_PID)|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID|XDG_SESSION_ID"
@@ -35,7 +38,8 @@ _PROCESS_VARIABLE = re.compile(  # class 1
     r"|VSCODE_(PID|IPC_HOOK|IPC_HOOK_CLI|GIT_IPC_HANDLE)|CURSOR_TRACE_ID|CLAUDE_CODE_(SSE_PORT|SESSION_ID)"
     r"|XDG_STATE_HOME|EPOCHFENCE_\w+"
 )
-_VOLATILE_VARIABLE = re.compile(  # excluded from class 2, but may be in class 3
+"""Terminal and process details that are known not to select an account. `environment` omits only these."""
+_VOLATILE_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
     r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
     r"|(TERM|TMUX|PYTHON|ZELLIJ|CLAUDECODE)\w*|\w+_(PID|PPID|TTY|TRACE_ID|STARTUP_ID|SESSION_ID|WINDOW_ID)"
@@ -43,8 +47,12 @@ _VOLATILE_VARIABLE = re.compile(  # excluded from class 2, but may be in class 3
     r"|ALACRITTY|WSL|XPC|__CF|SYSTEMD|VSCODE|CURSOR|ELECTRON|CLAUDE_CODE|PYTEST|EPOCHFENCE|npm|NPM_CONFIG|PIP|UV)_\w+"
     r"|XAUTHORITY|SESSION_MANAGER|SECURITYSESSIONID"
 )
-"""These often differ between terminal windows, so they never identify an account. Stored call ids depend on this."""
-_IDENTIFYING_VARIABLE = re.compile(  # class 2
+"""A broader list, of variables that often differ between one user's terminal windows.
+
+`name` omits them even if they look identifying, like `SSH_HOST`. Otherwise each window would count as its own account,
+and calls would not be deduplicated across them. Stored call ids depend on `name`, so this list must not change.
+"""
+_IDENTIFYING_VARIABLE = re.compile(
     r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
     r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
     re.IGNORECASE,
@@ -62,31 +70,34 @@ _DIGEST_BYTES = 8
 def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
     """Compute a client's account digests. Takes about 100 ms until cached. Raises ServerNotStartedError."""
     variables = {**resolve_environment(server, handshake), "PWD": handshake.directory}
+    # If the client has a token for an HTTP server, the token's owner is hashed like one more variable.
     user = {_USER_KEY: handshake.user} if handshake.user else {}
-    if server.account is not None:  # the config lists the identifying variables
+    if server.account is not None:
         identifying = {name: variables[name] for name in server.account if name in variables}
+        # The config declares that these values tell accounts apart, so even secret ones count for `stable_name`.
         stable_name = _hash_values(server.name, _replace_jwts_with_users(identifying) | _strip_secrets(user))
     elif server.command is None:  # an HTTP server
         identifying = {name.lower(): value for name, value in resolve_headers(server, handshake).items()}
         stable_name = _hash_values(server.name, _strip_secrets(identifying | user))
     else:
         return _infer_from_variable_names(server.name, variables, user)
+    # Nothing was guessed, so no other value can matter, and `environment` equals `name`.
     digest = _hash_with_user(server.name, identifying, user)
     return Account(name=digest, environment=digest, stable_name=stable_name)
 
 
 def _infer_from_variable_names(server_name: str, variables: dict[str, str], user: dict[str, str]) -> Account:
+    # The working directory is exempt because the legacy digest, which hashes `non_volatile`, includes it.
     volatile_names = {name for name in variables if name != "PWD" and _VOLATILE_VARIABLE.fullmatch(name)}
     non_volatile = {name: value for name, value in variables.items() if name not in volatile_names}
     identifying = {name: value for name, value in non_volatile.items() if _IDENTIFYING_VARIABLE.search(name)}
-    relevant = {name: value for name, value in variables.items() if not _PROCESS_VARIABLE.fullmatch(name)}
-    is_ambiguous = is_legacy_digest_ambiguous(volatile_names)
+    relevant = {name: value for name, value in variables.items() if not _IRRELEVANT_VARIABLE.fullmatch(name)}
     return Account(
         name=_hash_with_user(server_name, identifying, user),
         environment=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
         stable_name=_hash_values(server_name, _strip_secrets(identifying)),
         full_environment=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
-        legacy_environment=None if is_ambiguous else _hash_with_user(server_name, non_volatile, user),  # up to 0.4.0
+        legacy_environment=_legacy_hash_environment(server_name, non_volatile, volatile_names, user),
     )
 
 
@@ -126,3 +137,13 @@ def scrypt_digest(server_name: str, text: str) -> str:
     """Hash `text`, salted with the server's name so that all machines sharing a log get the same digest."""
     salt = f"epochfence/{server_name}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()
+
+
+def _legacy_hash_environment(
+    server_name: str, non_volatile: dict[str, str], volatile_names: set[str], user: dict[str, str]
+) -> str | None:
+    """Return `environment` as releases up to 0.4.0 computed it, so that a client still owns the calls that they stored.
+
+    They ignored all volatile variables. Return None if one of those, such as `SSH_HOST`, may select another backend.
+    """
+    return None if is_legacy_digest_ambiguous(volatile_names) else _hash_with_user(server_name, non_volatile, user)

@@ -1,21 +1,25 @@
 """`epochfence archive` for Kafka: move old records into an archive directory.
 
-Kafka can only delete a prefix of a partition. Each partition is therefore *cut* at a checkpoint (the end of a processor
-transaction), early enough that the epoch table can be rebuilt from the remaining records. The table holds calls and
-ledgers (named, append-only lists) until they expire after `retention_ms`; archiving does not change that.
+The processor reads events about tool calls, writes a decision for each, and keeps the state of every unexpired call in
+a compacted topic, the *table*. It must always be able to rebuild the table from the events and decisions, so age alone
+does not make a record safe to delete. Suppose that records older than 90 days are to go, but a booking from 100 days
+ago still awaits its undo. Kafka can only delete a prefix, so everything in its partition from that booking on must
+stay.
 
-For example, with an age of 90 days, a booking that opened 100 days ago and still awaits its undo is a *blocker*: its
-partition is cut before the booking's first record. A call's `incarnation` is the `tool-calls` offset of that record,
-and `seq` numbers a partition's decisions. A *carryover* is a fresh ledger entry that makes the older ones unnecessary.
+The point before which a partition is deleted is its *cut*. It is always at a *checkpoint*, which ends a processor
+transaction and gives the matching offsets of all input topics. `ClusterArchiver.run` works as follows:
 
-1. Send a no-op event to each partition, so that idle partitions also expire their old calls.
-2. Choose the cuts from the table. Calls that open meanwhile come after the cut anyway. An open call may depend on
-   records in any partition, even those of expired calls, so the oldest such dependency limits every cut.
-3. Record each cut in a second no-op event, so that recovery can rebuild the table from there.
-4. Write the records before the cut into archive segments, verify them, and compare them with the log.
-5. Delete them from Kafka. Decisions go first, because a decision cannot be verified without its event.
+1. `_send_and_wait` sends a no-op event to each partition, because an idle partition does not expire its old calls.
+2. `_read_retention_needs` finds open calls that need older records, as an undo needs the call that it reverses. Those
+   can be in any partition, so the oldest need moves the cutoff time back for all of them.
+3. `_prepare_cuts` finds each partition's last checkpoint before that time which keeps what its table needs. Calls that
+   open meanwhile come after the cut anyway.
+4. `_send_events` records each cut in another no-op event, which tells a rebuild of the table where to start.
+5. `SegmentWriter.write_next` copies records from before the cuts into a segment of the archive, and verifies it.
+6. `_delete_archived_records` compares the segment with Kafka and deletes the originals. Decisions go first, because a
+   decision cannot be verified without its event.
 
-A crash at any step leaves a valid log. The next run repeats the comparison and deletion for the last segment.
+A crash at any step leaves a valid log. The next run repeats step 6 for the last segment.
 """
 
 import time
@@ -70,20 +74,22 @@ from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 log = Logger()
 
 _TABLE_TIMEOUT_S = 30.0
-"""How long to wait for the processor to decide the archiver's events and write the epoch table."""
+"""How long to wait for the processor to decide the archiver's events and write the table."""
 _POLL_INTERVAL_S = 0.25
 _NO_LIMIT = 1 << 62
 
 
 class _CutLimit(NamedTuple):
-    """Upper bounds on a cut: a `tool-calls` offset (inclusive), a decision seq and a stream time (both exclusive)."""
+    """The oldest record that a cut must keep, given in whichever of three ways is known."""
 
     offset: int = _NO_LIMIT
+    """An offset in the input topic `tool-calls`."""
     seq: int = _NO_LIMIT
+    """A decision's sequence number within its partition."""
     time_ms: int = _NO_LIMIT
 
     def allows(self, cut: Checkpoint) -> bool:
-        return cut.inputs[0].next_offset <= self.offset and cut.seq < self.seq and cut.stream_time_ms < self.time_ms
+        return _get_next_call_offset(cut) <= self.offset and cut.seq < self.seq and cut.stream_time_ms < self.time_ms
 
     def intersect(self, other: "_CutLimit") -> "_CutLimit":
         return _CutLimit(min(self.offset, other.offset), min(self.seq, other.seq), min(self.time_ms, other.time_ms))
@@ -96,8 +102,9 @@ class _Cut(NamedTuple):
     """The last archived checkpoint, or None if nothing can be archived."""
     decision_count: int
     blocked_by: list[str]
-    """Table keys of the calls and ledgers that prevent a later cut."""
+    """The keys of the table rows that prevent a later cut."""
     carryovers: list[LedgerCarryover]
+    """Writes that would allow a later cut. `_prepare_cuts` explains and sends them."""
 
 
 class ClusterArchiver:
@@ -140,21 +147,21 @@ class ClusterArchiver:
             self._segments.validate_directory(self._recorded_directory)
             progress("reading the table")
             count = self._topics.partition_count
-            broker_ms = self._send_and_wait(
-                [build_archive_query(partition, count, now_ms) for partition in range(count)]  # step 1's no-op events
-            )
+            noop_events = [build_archive_query(partition, count, now_ms) for partition in range(count)]
+            broker_ms = self._send_and_wait(noop_events)
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
             if needs := self._read_retention_needs(result.cutoff_ms):
                 result.cutoff_ms = needs[0].since_ms
             if (last_segment := self._segments.last_segment) is not None:
+                # The previous run may have crashed between writing this segment and deleting its records.
                 self._delete_archived_records(last_segment, progress)
             cuts = self._prepare_cuts(result.cutoff_ms, min(now_ms, broker_ms))
             result.decision_count = sum(cut.decision_count for cut in cuts.values())
             result.blocked_by = _list_blockers(needs, cuts.values())
             checkpoints = {partition: cut.checkpoint for partition, cut in cuts.items() if cut.checkpoint is not None}
-            queries = [build_archive_query(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
-            self._send_events(queries)  # step 3
+            cut_events = [build_archive_query(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
+            self._send_events(cut_events)
             end_offsets = {partition: cut.end_offset for partition, cut in cuts.items()}
             while (path := self._segments.write_next(end_offsets, self._read_log_extents(), progress)) is not None:
                 result.segments.append(path)
@@ -211,7 +218,17 @@ class ClusterArchiver:
         return retained_ids
 
     def _prepare_cuts(self, cutoff_ms: int, now_ms: int) -> dict[int, _Cut]:
-        """Find each partition's cut. Where old ledgers block it, append a fresh entry to them and search again."""
+        """Find each partition's cut, moving long-lived ledgers out of its way where possible.
+
+        Besides calls, the table has rows for *ledgers*: append-only lists, such as the calls of one conversation. A
+        ledger can stay in use for years, and its first entry would block the cut for as long. The remedy is a
+        *carryover*, a new entry that readers never look behind:
+
+        - The ledger of a deduplication key gets a copy of its newest entry.
+        - An idle conversation gets an "archived" mark, unless it lists an unexpired call (one of `retained_ids`).
+
+        The first search proposes the carryovers. Once they are written, their partitions are searched again.
+        """
         retained_ids = self._read_retained_call_ids(cutoff_ms, now_ms)
         find_cut = partial(self._find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
         cuts = {partition: find_cut(partition) for partition in self._log.partitions}
@@ -223,9 +240,9 @@ class ClusterArchiver:
     def _find_cut(
         self, partition: int, cutoff_ms: int, now_ms: int, retained_ids: set[str], *, dry_run: bool = False
     ) -> _Cut:
-        """Find the latest checkpoint before `cutoff_ms` at which the partition can be cut.
+        """Find the latest checkpoint before `cutoff_ms` that keeps the records of every row in the partition's table.
 
-        A dry run assumes that the no-op event and the ledger carryovers of a real run were decided at `now_ms`.
+        A dry run has sent no events, so it simulates what they would have changed by `now_ms`.
         """
         history, topic = self._log.partition(partition), self._topics.decisions_topic
         bounds = history.bounds(topic)
@@ -236,19 +253,23 @@ class ClusterArchiver:
             return _Cut(begin, checkpoint=None, decision_count=0, blocked_by=[], carryovers=[])
         _, ideal_cut = newest[0]
 
-        # Every call and ledger in the table limits the cut, unless a carryover frees the ledger's old entries.
+        # By age alone, that would be the cut. But each row of the table sets a limit.
         retained_since_ms = now_ms - table_checkpoint.retention_ms
-        if dry_run:
+        if dry_run:  # the no-op event would have expired the older rows
             records = [record for record in records if (record.closed_at_ms or now_ms) >= retained_since_ms]
         records.sort(key=lambda record: record.opened_at_ms)
         limits = {record.call_id: _get_cut_limit(record) for record in records}
+
+        # Propose carryovers for the ledgers in the way. One that already has an "archived" mark needs nothing older.
         blocking_ledgers = BlockingLedgers(record for record in records if not limits[record.call_id].allows(ideal_cut))
         idle_since_ms = min(cutoff_ms, retained_since_ms)
         blocking_ledgers.scan(read_sealed(self._log, partition, bounds), self._decoder, idle_since_ms, retained_ids)
-        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}  # earlier carryovers
-        if dry_run:
+        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}
+        if dry_run:  # the proposed carryovers would have lifted these limits
             limits |= {carryover.record.call_id: _CutLimit() for carryover in blocking_ledgers.carryovers}
-        # Startup recovery needs the transaction of the table's checkpoint. A dry run adds 1 for the no-op event.
+
+        # A restarting processor needs the transaction that last updated the table, so that must stay too. In a dry run,
+        # it would have been that of the no-op event, one decision later.
         recovery_limit = _CutLimit(seq=table_checkpoint.seq + (1 if dry_run else 0))
         tightest = reduce(_CutLimit.intersect, limits.values(), recovery_limit)
 
@@ -269,8 +290,10 @@ class ClusterArchiver:
         """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
         history, topic = self._log.partition(partition), self._topics.table_topic
         log_end = history.bounds(self._topics.decisions_topic).high_watermark
+        # A row's `incarnation` is the `tool-calls` offset of the event that created it. If the processor had not
+        # reached that event by the first checkpoint from `end` on, the row has no decision before `end`.
         later_checkpoints = read_checkpoints(self._log, partition, end, log_end)
-        max_open_offset = next((checkpoint.inputs[0].next_offset for _, checkpoint in later_checkpoints), _NO_LIMIT)
+        max_incarnation = next((_get_next_call_offset(checkpoint) for _, checkpoint in later_checkpoints), _NO_LIMIT)
         table_checkpoint = None
         old_calls: dict[bytes | None, CallRecord] = {}
         for record in history.read(topic, *history.bounds(topic)):
@@ -279,7 +302,7 @@ class ClusterArchiver:
                 table_checkpoint = self._decode_checkpoint(partition, record)
             elif record.value is not None:
                 call = self._decode_call(partition, record)
-                if (call.incarnation or 0) <= max_open_offset:
+                if (call.incarnation or 0) <= max_incarnation:
                     call.arguments = call.evidence = None  # saves memory
                     old_calls[record.key] = call
         return table_checkpoint, list(old_calls.values())
@@ -308,7 +331,7 @@ class ClusterArchiver:
         deadline_s = time.monotonic() + _TABLE_TIMEOUT_S
         pending = {(message.topic(), message.partition() or 0): message.offset() or 0 for message in sent}
         if not has_members(self._admin, f"{self._log.prefix}processor"):
-            deadline_s = 0.0
+            deadline_s = 0.0  # no processor is running, so check once and do not wait
         while pending := {tp: offset for tp, offset in pending.items() if not self._is_in_table(*tp, offset)}:
             if time.monotonic() > deadline_s:
                 log.warning("no processor decides, so the calls that it has not forgotten yet stay in the log")
@@ -379,10 +402,15 @@ class ClusterArchiver:
                     wait_for_response(f"delete old records of {topic}[{partition}]", future, required_acl)
 
 
+def _get_next_call_offset(checkpoint: Checkpoint) -> int:
+    """Return the first offset of `tool-calls` that the processor had not consumed at this checkpoint."""
+    return checkpoint.inputs[0].next_offset
+
+
 def _get_cut_limit(record: CallRecord) -> _CutLimit:
-    """Return the latest cut that keeps the log records that this call or ledger still needs."""
+    """Return the oldest log record that a table row needs. Calls and ledgers are both stored as `CallRecord`."""
     if record.incarnation is None:
-        # A call that never opened has no ToolCall offset, so fall back to its time.
+        # A call that was cancelled before it opened has no `tool-calls` offset, so fall back to its time.
         return _CutLimit(time_ms=record.opened_at_ms)
     name = record.call_id.removeprefix(ledgers.to_table_key(""))
     if ledgers.is_ledger_key(record.call_id) and needs_only_newest_entry(name) and record.commit_seq:
