@@ -8,8 +8,7 @@ log proves itself, and the world is as the log says.
 import json
 import os
 import signal
-from collections import Counter
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
